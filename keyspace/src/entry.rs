@@ -10,7 +10,9 @@ mod exposure;
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub(crate) use self::decoding::{Commands, Entry, KeyList, NO_COMMAND, Unit, open_commands};
-pub use self::decoding::{adoptions_of, has_steps, is_commands, is_definition, is_step, without_unit};
+pub use self::decoding::{
+    adoptions_of, changes_keys_directly, has_steps, is_call, is_commands, is_definition, is_step, without_unit,
+};
 #[doc(hidden)]
 pub use self::decoding::{is_configuration, sync_mark_of};
 pub use self::disk_use::DiskUse;

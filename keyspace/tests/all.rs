@@ -32,6 +32,7 @@ mod limits;
 mod links;
 mod list_ends;
 mod lists;
+mod locked_scans;
 mod moves;
 mod notifying;
 mod once;

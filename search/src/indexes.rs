@@ -49,9 +49,15 @@ pub enum Compaction {
 
 /// One index, as it was when it was [shared](Indexes::share).
 #[doc(hidden)]
+#[derive(Clone)]
 pub struct SharedIndex(Arc<Index>);
 
 impl SharedIndex {
+    /// Whether it has no rescan.
+    pub fn is_complete(&self) -> bool {
+        self.0.rescan.is_none()
+    }
+
     /// Like [`Indexes::answer`].
     ///
     /// # Errors

@@ -114,6 +114,8 @@ pub enum Mutant {
     NoSecondRound,
     /// KEYS, DBSIZE and SCAN do not wait for the transactions that have locks in a shard.
     ListingsIgnoreLocks,
+    /// A listing or a query of several shards does not check that they have stayed the same while it took their views.
+    ViewsUnchecked,
     /// A coordinator deletes its decision before the other shards have followed it.
     DecisionForgottenEarly,
     /// A shard commits a transaction although its coordinator has aborted it.

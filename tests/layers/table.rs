@@ -130,8 +130,9 @@ pub const CRATES: &[Crate] = &[
             "shard::feed::follower shard::feed::leader shard::roster",
             "shard",
             // A tenant. It knows no other tenant, and not its member.
-            "backup::history backup::segments backup::stall catalog tenant::large_slots",
+            "backup::history backup::segments backup::stall catalog tenant::fences tenant::large_slots",
             "tenant::router",
+            "tenant::read_view",
             "tenant::cross_shard tenant::record_transfer tenant::search",
             "backup::changes backup::exported backup::file backup::rdb backup::remote backup::shards backup::source backup::state \
              backup::names backup::stored backup::witnesses",

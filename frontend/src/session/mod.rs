@@ -107,6 +107,7 @@ use lending::Lending;
 use listener::Open;
 use memory::QueueMemory;
 use parsing::Unread;
+use queued_queries::QueryView;
 use reservations::RequestMemory;
 use routing::Route;
 use search::Deletion;
@@ -159,6 +160,8 @@ struct Session {
     unanswered: usize,
     /// What the present command has done so far, if it is FT.DROPINDEX DD.
     deletion: Deletion,
+    /// The view of the transaction whose queries run at present.
+    query_view: Option<Box<QueryView>>,
     /// The memory of the commands that the open transaction has queued.
     queue_memory: QueueMemory,
     /// The memory of a request that arrives or runs, and that of the replies in `out` (`reservations.rs`).
@@ -216,6 +219,7 @@ impl Session {
             queued_steps: 0,
             unanswered: 0,
             deletion: Deletion::default(),
+            query_view: None,
             queue_memory: QueueMemory::default(),
             request_memory: RequestMemory::Unreserved,
             reply_room: None,

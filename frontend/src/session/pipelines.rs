@@ -272,6 +272,7 @@ impl Session {
             admission: self.state.admission(),
             commands,
             read_mode: only_reads.then(|| self.read_mode()),
+            view: None,
             // This only limits commands on a whole database, and a span has none.
             buckets: ALL_BUCKETS,
             client: self.sender(run.iter()),

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::metrics::cross_slot::BLOCKING_COMMAND;
 use quorate_keyspace::args::is;
@@ -19,8 +20,8 @@ use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::{self, Join, Sharding, flag};
 use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, View};
 use quorate_raft::GroupId;
-use quorate_shard::shard::executor::{ExecError, Executor, Refusal};
-use quorate_shard::tenant::{CrossShardRequest, Retries, Routes};
+use quorate_shard::shard::executor::{ExecError, Executor, Refusal, ViewDemand};
+use quorate_shard::tenant::{CrossShardRequest, ReadView, Retries, Routes};
 
 use super::Session;
 use crate::connection::contention::Counted;
@@ -213,6 +214,8 @@ impl Session {
         let mut refusal = None;
         for permit in calls.filter(|permit| self.route.routes.is_some() || is_once || is_sort(permit)) {
             match reach_of(&colocation, &permit) {
+                // A page of SCAN can reach any slot of its shard.
+                (Reach::Around(_), _) if permit.entry.meta.sharding == Sharding::Cursor => is_whole = true,
                 (Reach::Slot(slot) | Reach::Around(slot), _) => slots.push(slot),
                 (Reach::Unknown, _) => refusal = Some(SORT),
                 (Reach::Database | Reach::Everything, _) => is_whole = true,
@@ -275,6 +278,44 @@ impl Session {
         if self.redirects() { self.route.covered.unwrap_or_else(own) } else { ALL_BUCKETS }
     }
 
+    /// Like [`Session::own_buckets`], but all buckets for a member that leads no shard.
+    fn visible_buckets(&self, routes: &Routes) -> Buckets {
+        let buckets = self.own_buckets(routes);
+        if buckets == 0 { ALL_BUCKETS } else { buckets }
+    }
+
+    /// Whether this client's listings of several shards use a read view. Stale reads do without the leaders.
+    pub(super) fn lists_one_instant(&self) -> bool {
+        self.read_mode() != ReadMode::Local && self.shared.groups().has_read_views()
+    }
+
+    /// Takes a view of the shards with these buckets, for commands that read keys.
+    pub(super) async fn view_of_keys(
+        &mut self,
+        buckets: Buckets,
+        notices: Option<(Proto, Take)>,
+    ) -> Result<ReadView, ExecError> {
+        let demand = ViewDemand::new(self.read_mode(), self.shared.settings.write_timeout()).with_keys();
+        // Boxed, to keep the future of every session small.
+        self.socket.meanwhile(notices, Box::pin(self.shared.groups().read_view(&demand, buckets))).await
+    }
+
+    /// Takes a view if some of these commands list keys, and none needs the log. Tracking may need it for unnamed keys.
+    pub(super) async fn view_for_listings(
+        &mut self,
+        calls: &[Permit<'_>],
+        buckets: Buckets,
+        notices: Option<(Proto, Take)>,
+    ) -> Result<Option<ReadView>, ExecError> {
+        let only_reads = calls.iter().all(|permit| permit.entry.class == Class::Read && !permit.entry.runs_script);
+        let lists =
+            calls.iter().any(|permit| matches!(permit.entry.meta.sharding, Sharding::Database(_) | Sharding::Cursor));
+        if !(only_reads && lists && self.lists_one_instant()) || self.caches_unnamed_keys(calls.iter().copied()) {
+            return Ok(None);
+        }
+        self.view_of_keys(buckets, notices).await.map(Some)
+    }
+
     /// Runs one command that needs several shards.
     pub(super) async fn cross_shard(&mut self, call: Admitted<'_>) {
         let (permit, Some(routes)) = (call.first(), self.route.routes.clone()) else { return };
@@ -289,7 +330,12 @@ impl Session {
         }
         let commands = vec![(self.state.db, permit)];
         let notices = self.may_notify(Take::Nothing);
-        match self.run_cross_shard(commands, &[], self.state.proto, notices).await {
+        let buckets = self.visible_buckets(&routes);
+        let reply = match self.view_for_listings(&[permit], buckets, notices).await {
+            Ok(view) => self.run_cross_shard(commands, &[], view.as_ref(), self.state.proto, notices).await,
+            Err(error) => Err(error),
+        };
+        match reply {
             Ok(reply) => {
                 let reply = reply.strip_prefix(b"*1\r\n").map_or_else(|| reply.clone(), |one| reply.slice_ref(one));
                 let repeated =
@@ -300,11 +346,12 @@ impl Session {
         }
     }
 
-    /// Runs commands as one transaction on their shards, and returns its reply.
+    /// Runs commands as one transaction on their shards, and returns its reply. With a `view`, they must only read.
     pub(super) async fn run_cross_shard(
         &mut self,
         commands: Vec<(u16, Permit<'_>)>,
         watches: &[Watch],
+        view: Option<&ReadView>,
         proto: Proto,
         notices: Option<(Proto, Take)>,
     ) -> Result<Bytes, ExecError> {
@@ -319,12 +366,12 @@ impl Session {
         }
         let cached = self.begin_cross_shard_reads(&routes, &commands);
         let admission = self.state.admission();
-        let buckets = self.own_buckets(&routes);
         let request = CrossShardRequest {
             head: UnitHead { kind: UnitKind::Transaction, proto, watches },
             admission,
             read_mode: only_reads.then(|| self.read_mode()),
-            buckets: if buckets == 0 { ALL_BUCKETS } else { buckets },
+            view,
+            buckets: self.visible_buckets(&routes),
             client: self.sender(permits()),
             needs_memory: permits().any(|permit| self.flags_of(permit) & flag::DENYOOM != 0),
             commands: commands.clone(),

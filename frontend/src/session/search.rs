@@ -33,6 +33,8 @@ const BAD_COUNT: CmdError = CmdError::fixed("Bad value for COUNT");
 const INTERRUPTED: CmdError = CmdError::fixed(
     "TRYAGAIN The connection is being closed, so the command has not finished. Reconnect, and repeat it",
 );
+/// No client gets this reply, because its transaction starts over.
+const VIEW_LOST: CmdError = CmdError::fixed("TRYAGAIN A shard has given up the view of the transaction");
 const REDEFINED: CmdError = CmdError::fixed(
     "ERR Some documents were deleted, but then the name came to stand for another index or schema. No index was dropped. Check \
      FT.INFO before you repeat the command",
@@ -135,6 +137,10 @@ impl Session {
 
     /// Asks all shards. The outcome includes every acknowledged write, and so the client's earlier ones.
     async fn search(&mut self, request: Arc<Request>) -> Result<SearchResult, CmdError> {
+        let view = match &self.query_view {
+            Some(of_transaction) => Some(of_transaction.view.clone().ok_or(VIEW_LOST)?),
+            None => None,
+        };
         let mode = self.read_mode();
         let notices = self.may_notify(Take::All);
         let client = &self.client;
@@ -143,10 +149,18 @@ impl Session {
             tokio::select! {
                 biased;
                 () = client.killed() => Err(INTERRUPTED),
-                found = router.search(request, mode) => Ok(found?),
+                found = router.search(request, mode, view.as_deref()) => Ok(found?),
             }
         };
-        self.socket.meanwhile(notices, searching).await
+        let found = self.socket.meanwhile(notices, searching).await;
+
+        // The session must not dispatch this query again, but the whole transaction.
+        let is_lost = found.as_ref().is_err_and(|error| Refusal::of(error) == Refusal::Moved);
+        if let Some(of_transaction) = self.query_view.as_mut().filter(|_| is_lost) {
+            of_transaction.view = None;
+            return Err(VIEW_LOST);
+        }
+        found
     }
 
     /// Counts the work of writing or freeing this much of a result, and leaves the IO thread if that takes long.

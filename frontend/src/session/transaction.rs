@@ -12,16 +12,17 @@ use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::{Kind, Take};
 use quorate_common::resp::split_array;
+use quorate_keyspace::ALL_BUCKETS;
 use quorate_keyspace::acl::Denial;
 use quorate_keyspace::args::Args;
-use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
+use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::{CHARGED_READS, REVISIONS, required_version};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Sharding, flag};
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{ExecError, Refusal, Unit};
-use quorate_shard::tenant::Router;
+use quorate_shard::tenant::{ReadView, Router};
 use tokio::time::Instant;
 
 use super::effort::steps_of_handler;
@@ -238,7 +239,7 @@ impl Session {
         // Messages that the transaction publishes come after its reply.
         let publishes = steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.class == Class::Publish);
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
-        let plan = Plan { steps: &steps, watches, notices };
+        let plan = Plan { steps: &steps, watches, notices, view: None };
         if plan.keyspace().any(|(_, permit)| permit.entry.class == Class::Write) {
             self.begin_writes(plan.keyspace().map(|(_, permit)| permit)).await?;
             if level < CHARGED_READS {
@@ -346,18 +347,30 @@ impl Session {
         let needs_log = plan
             .keyspace()
             .any(|(_, permit)| permit.entry.class != Class::Read || permit.entry.runs_script && self.tracks_scripts());
+        if let Some(view) = plan.view {
+            let replies = Box::pin(self.read_from_view(plan, view, proto)).await?;
+            if self.caches_unnamed_keys(permits()) {
+                // A view does not report which keys a script or a pattern reads, so the client must not cache the reply.
+                self.shared.hub.flush_client(self.client.id);
+            }
+            return Ok(replies);
+        }
+
         // A lock can outlast the merge of the last two shards.
-        if self.route.routes.is_some() || self.shared.groups().primary().engine().moves() > 0 {
+        if self.route.routes.is_none() && self.shared.groups().primary().engine().moves() > 0 {
             // READONLY does not apply to a transaction that writes.
             let mode = if needs_log { self.shared.settings.read_mode() } else { self.read_mode() };
-            for scan in permits().filter(|permit| permit.entry.meta.sharding == Sharding::Cursor).collect::<Vec<_>>() {
-                Box::pin(self.prepare_scan_in_transaction(scan, mode, plan.notices)).await?;
+            if permits().any(|permit| permit.entry.meta.sharding == Sharding::Cursor) {
+                let prepared = Box::pin(self.shared.groups().primary().prepare_listing(mode));
+                self.socket.meanwhile(plan.notices, prepared).await?;
             }
         }
         if self.route.target == Target::CrossShard {
-            let reply =
-                Box::pin(self.run_cross_shard(plan.keyspace().collect(), plan.watches, proto, plan.notices)).await?;
-            return Ok(vec![reply]);
+            let commands = Vec::from_iter(plan.keyspace());
+            let calls = Vec::from_iter(permits());
+            let view = Box::pin(self.view_for_listings(&calls, ALL_BUCKETS, plan.notices)).await?;
+            let reply = Box::pin(self.run_cross_shard(commands, plan.watches, view.as_ref(), proto, plan.notices));
+            return Ok(vec![reply.await?]);
         }
         let group = &self.route.group(&self.shared).clone();
         if needs_log {
@@ -402,23 +415,57 @@ impl Session {
         answered.map(|answered| answered.replies)
     }
 
+    /// Runs the keyspace part of a transaction on the view of its queries, and returns the reply.
+    async fn read_from_view(&mut self, plan: &Plan<'_>, view: &ReadView, proto: Proto) -> Result<Pieces, ExecError> {
+        if self.route.routes.is_some() {
+            let commands = Vec::from_iter(plan.keyspace());
+            return Ok(vec![self.run_cross_shard(commands, plan.watches, Some(view), proto, plan.notices).await?]);
+        }
+
+        let shard = self.shared.groups().primary().clone();
+        let head = UnitHead { kind: UnitKind::Transaction, proto, watches: plan.watches };
+        let commands = Vec::from_iter(plan.keyspace().map(|(db, permit)| (db, permit.request.args())));
+        let unit = encode_admitted_unit(head, &self.state.admission(), commands.into_iter());
+
+        let cached = self.begin_read(&shard, plan.keyspace());
+        let answered = self.socket.meanwhile(plan.notices, view.read(&shard, unit)).await;
+        self.end_read(cached, answered.as_ref().ok().map(|answered| answered.revision));
+        answered.map(|answered| answered.replies)
+    }
+
     /// Runs a transaction that mixes keyspace commands with those of the session or the server. Search queries run
     /// first, and then the keyspace commands as one unit; then all replies are put into order.
     async fn run_mixed(&mut self, plan: &Plan<'_>) -> Result<(), ExecError> {
         let queries =
             Vec::from_iter(plan.steps.iter().filter(|step| step.runs_first()).map(|step| (step.db, step.resolved)));
-        // Boxed, to keep the future of every session small.
-        let found = if queries.is_empty() { None } else { Some(Box::pin(self.run_queries(&queries)).await) };
+        let reads_keys = plan.keyspace().next().is_some() || !plan.watches.is_empty();
+        let mut view = None;
+        let mut found = None;
+        if !queries.is_empty() {
+            // Boxed, to keep the future of every session small.
+            view = Box::pin(self.view_for_queries(&queries, reads_keys, plan.notices)).await?;
+            found = Some(Box::pin(self.run_queries(&queries, view.clone())).await?);
+        }
         let mut query_replies = found.as_ref().and_then(|found| split_array(&found.array));
 
         let mut replies = ReplyBuf::new(self.state.proto);
-        if plan.keyspace().next().is_some() || !plan.watches.is_empty() {
-            let rest = self.run_plan(plan, &mut replies).await?;
+        if reads_keys {
+            let rest = self.run_plan(&Plan { view: view.as_deref(), ..*plan }, &mut replies).await?;
             replies.raw_pieces(self.with_named_limit(rest));
         } else {
             replies.array(0);
         }
-        let replies = replies.take();
+        let mut replies = replies.take();
+
+        // Queries can take long. A client that watches keys also learns of a change after their view.
+        if view.take().is_some() && !plan.watches.is_empty() && split_array(&replies).is_some() {
+            let mut verdict = ReplyBuf::new(self.state.proto);
+            let rest = Box::pin(self.run_plan(&Plan { steps: &[], ..*plan }, &mut verdict)).await?;
+            verdict.raw_pieces(rest);
+            if split_array(verdict.bytes()).is_none() {
+                replies = verdict.take();
+            }
+        }
         let Some(mut answered) = split_array(&replies) else {
             self.out.raw(&replies);
             return Ok(());
@@ -490,6 +537,8 @@ struct Plan<'a> {
     watches: &'a [Watch],
     /// See [`Session::may_notify`].
     notices: Option<(Proto, Take)>,
+    /// The view on which its queries have run.
+    view: Option<&'a ReadView>,
 }
 
 impl<'a> Plan<'a> {

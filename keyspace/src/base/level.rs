@@ -250,6 +250,10 @@ pub const EXTENDED_SEARCH: Level = 8;
 /// From this level on, an index with `SKIPINITIALSCAN` leaves out the keys that were last changed before it.
 pub(crate) const SKIPPED_SCANS: Level = 9;
 
+/// From this level on, members keep views and raise fences for each other, so that listings and queries show one
+/// instant. It changes no result of an entry.
+pub const READ_VIEWS: Level = 9;
+
 /// From this level on, COPY is charged for the memory that its copy takes after a restart, although it shares the value
 /// until then.
 pub(crate) const CHARGED_COPIES: Level = 8;

@@ -27,6 +27,11 @@ pub struct Probe {
 }
 
 impl Probe {
+    /// The size of its encoding.
+    pub const BYTES: usize = 16 + 4 * 8;
+    /// The value of `changed_at` after a page of SCAN that includes a locked slot.
+    pub const LOCKED: u64 = u64::MAX;
+
     /// The unit that runs these reads, and probes their keys. It may read whole databases of one shard.
     pub fn unit(reads: &[u8]) -> Bytes {
         [&[PROBE], reads].concat().into()
@@ -39,7 +44,7 @@ impl Probe {
 
     /// Removes the probe from the end of a reply.
     pub fn take(whole: &mut Bytes) -> Option<Self> {
-        let mut reply = whole.split_off(whole.len().checked_sub(16 + 4 * 8)?);
+        let mut reply = whole.split_off(whole.len().checked_sub(Self::BYTES)?);
         let buckets = reply.try_get_u128_le().ok()?;
         let mut next = || reply.try_get_u64_le().ok();
         Some(Self { buckets, revision: next()?, now_ms: next()?, changed_at: next()?, due_ms: next()? })

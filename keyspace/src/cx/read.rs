@@ -436,8 +436,8 @@ impl<'a> ReadCx<'a> {
     }
 
     /// Call this before a look at the whole database. Under a probe, the look ignores locks, because a busy shard
-    /// always has some. The leader has then waited for the locks that it found when the read arrived
-    /// ([`SlotClaim::is_listing`](crate::SlotClaim::is_listing)).
+    /// always has some. The member then takes care of them: it reads a view that it has checked, or at least waits for
+    /// the locks that exist when the read arrives ([`SlotClaim::is_listing`](crate::SlotClaim::is_listing)).
     pub(crate) fn enter_all(&self) {
         if let Some(moment) = self.moment.filter(|moment| self.view.has_obstacles() && moment.probe.get().is_none()) {
             moment.obstacle.update(|first| first.or_else(|| self.view.obstacle_to_all()));
@@ -549,10 +549,24 @@ impl<'a> ReadCx<'a> {
         // Another shard continues at the first bucket that this one does not own.
         let bucket = u32::from(slot / BUCKET_SLOTS);
         let end = (bucket + (self.view.layout.buckets >> bucket).trailing_ones()) as usize * usize::from(BUCKET_SLOTS);
-        self.slots().scan_before(end, cursor, count, |item| {
+
+        // Other shards may have run their part of the transaction that has locked a slot. So outside the log, a page
+        // ends before such a slot, unless a probe can report it. A lock on the first slot is an obstacle.
+        let locked = self.moment.and(self.view.locks.first_slot_from(slot + 1)).map(usize::from);
+        let locked = locked.filter(|locked| *locked < end);
+        let probe = self.moment.map(|moment| &moment.probe).filter(|probe| probe.get().is_some());
+        let end = locked.filter(|_| probe.is_none()).unwrap_or(end);
+
+        let next = self.slots().scan_before(end, cursor, count, |item| {
             if self.shows(&item) {
                 each(item);
             }
-        })
+        });
+
+        let has_entered = |locked: usize| next == 0 || next > (locked as u64) << 32;
+        if let Some(probe) = probe.filter(|_| locked.is_some_and(has_entered)) {
+            probe.update(|probe| Some(Probe { changed_at: Probe::LOCKED, ..probe? }));
+        }
+        next
     }
 }

@@ -101,6 +101,16 @@ pub fn is_step(unit: &[u8]) -> bool {
     step_in(unit).is_some()
 }
 
+/// Whether a unit is a blocking call.
+pub fn is_call(unit: &[u8]) -> bool {
+    matches!(split_kind(unit), Some((CALL, _)))
+}
+
+/// Whether a unit has commands, or the changes of a link, a site or an event stream.
+pub fn changes_keys_directly(unit: &[u8]) -> bool {
+    matches!(split_kind(unit), Some((BATCH | TRANSACTION | LINK | SITE | EVENTS, _)))
+}
+
 /// Whether other shards may rely on an entry.
 pub fn has_steps(entry: &[u8]) -> bool {
     units_of(entry).any(|unit| matches!(split_kind(unit), Some((STEP | EVENTS, _))))

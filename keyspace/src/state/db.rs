@@ -180,6 +180,11 @@ impl Slots {
         self.len
     }
 
+    /// Whether this is an unchanged clone of the other. A change copies the root while a clone shares it.
+    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.root, &other.root)
+    }
+
     pub(crate) fn put_totals(&self, out: &mut Vec<u8>) {
         wire::put_u64(out, self.len);
         if self.len > 0 {

@@ -268,6 +268,20 @@ impl View {
         Self { staged: self.staged.iter().map(Slots::totals).collect(), ..self.clone() }
     }
 
+    /// This view as if no transaction had a lock. The caller must know that the locked keys stay as they are.
+    #[must_use]
+    pub fn without_locks(self) -> Self {
+        Self { lock_items: Slot::default(), locks: Arc::default(), ..self }
+    }
+
+    /// Whether this certainly has the buckets and the keys of an earlier view of the same replica.
+    pub fn has_same_keys(&self, earlier: &Self) -> bool {
+        // Flash and defragmenting copy nodes without a new revision. Locks and other system items get a revision, but
+        // leave the databases alone.
+        let shares_databases = || self.dbs.iter().zip(&earlier.dbs).all(|(own, other)| own.is_clone_of(other));
+        self.layout.buckets == earlier.layout.buckets && (self.revision == earlier.revision || shares_databases())
+    }
+
     /// The error for writes of clients, if the group rejects them.
     #[inline]
     pub fn read_only(&self) -> Option<CmdError> {

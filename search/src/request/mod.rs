@@ -173,8 +173,13 @@ impl Request {
         }
     }
 
+    /// Whether a client sees documents or their number in its reply, so that all shards must answer for one instant.
+    pub fn shows_documents(&self) -> bool {
+        !matches!(self.kind, Kind::Explain(..) | Kind::Keys)
+    }
+
     /// Whether it has to wait for the end of a rescan.
-    pub(crate) fn needs_complete_index(&self) -> bool {
+    pub fn needs_complete_index(&self) -> bool {
         !matches!(self.kind, Kind::Info { timeout_ms: None } | Kind::Explain(..))
     }
 }

@@ -500,6 +500,13 @@ impl Engine {
         self.with(keyspace_view::View::clone)
     }
 
+    /// Drops a view: in the background if it may be the last one to keep old data.
+    pub(super) fn free_view(&self, view: keyspace_view::View) {
+        if view.revision() != self.applied() {
+            freeing::free_replaced(view);
+        }
+    }
+
     /// Expired keys for an expire unit, about `limit` at most. `None` while a long entry is applied. It may wait for
     /// flash.
     pub fn due(&self, now_ms: u64, limit: usize) -> Option<Vec<(u16, Bytes)>> {

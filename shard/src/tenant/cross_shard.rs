@@ -50,6 +50,7 @@ pub(crate) use self::locked::{Locked, LockedShard};
 use self::plan::Plan;
 use self::read::{Instants, PartsRead};
 pub use self::rules::RuleChange;
+use super::read_view::ReadView;
 use super::router::{Router, Routes};
 use crate::shard::executor::{BUDGET_PAUSES, ExecError, Permitted, Refusal, Unit};
 
@@ -63,6 +64,8 @@ pub struct CrossShardRequest<'a, P> {
     pub commands: Vec<(u16, P)>,
     /// `None` if the commands need the log. Local reads would not see one instant, so they are linearizable too.
     pub read_mode: Option<ReadMode>,
+    /// The view on which the commands run, if they only read, and have a listing or belong to a query.
+    pub view: Option<&'a ReadView>,
     /// Commands that read a whole database cover only the shards with these buckets.
     pub buckets: Buckets,
     /// See [`Unit::sent_by`].
@@ -119,9 +122,12 @@ impl Routes {
         let plan = self.plan_within_memory(&mut request).map_err(not_done)?;
 
         // Reads try without locks first, and fall through if their keys keep changing.
-        if let Some(mode) = request.read_mode
-            && plan.may_read()
-            && let Some(PartsRead { results, room }) = plan.read(mode, Instants::One(request.buckets)).await?
+        let instants = match request.view {
+            Some(view) => Some(Instants::Of(view, request.buckets)),
+            None => plan.may_read().then_some(Instants::One(request.buckets)),
+        };
+        if let Some((mode, instants)) = request.read_mode.zip(instants)
+            && let Some(PartsRead { results, room }) = plan.read(mode, instants).await?
         {
             let revisions = plan.revisions(&results);
             let replies: Vec<Bytes> = results.into_iter().map(|result| result.replies).collect();

@@ -12,6 +12,7 @@
 //! | `record_transfer` | merges the changes of all shards into the change log |
 //! | `event_streams` | sends the events of each shard to their streams |
 //! | `users`, `quota`, `subscribers`, `pops` | keep these consistent across shards and members |
+//! | `read_view`, `fences` | show all shards at one instant to listings and queries |
 //! | `large_slots` | remembers which slots have large values, to choose the coordinator of a transaction |
 //! | `sites`, `site_queries` | route the steps and the queries of a site |
 //! | `facts`, `warnings` | how the server identifies itself, and which settings have no effect |
@@ -25,6 +26,7 @@ pub(crate) mod cross_shard;
 mod event_streams;
 pub mod export;
 mod facts;
+mod fences;
 mod flash;
 mod init;
 mod large_slots;
@@ -32,6 +34,7 @@ mod moves;
 mod open;
 pub(crate) mod pops;
 mod quota;
+mod read_view;
 mod record_transfer;
 pub(crate) mod router;
 mod search;
@@ -61,6 +64,7 @@ pub use self::cross_shard::{
 };
 pub use self::facts::{ServerFacts, node_id};
 pub use self::open::OpenShard;
+pub use self::read_view::ReadView;
 use self::router::OpenGroups;
 pub use self::router::{Retries, Router, Routes};
 pub use self::search::SearchResult;

@@ -18,6 +18,7 @@ use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, Level, View, bucket_of,
 use quorate_raft::{GroupId, spawn};
 use tokio::time::{Instant, sleep};
 
+use super::fences::Fences;
 use super::large_slots::LargeSlots;
 use crate::catalog::{MAX_SHARDS, Sharding};
 use crate::shard::engine::LevelError;
@@ -36,6 +37,7 @@ struct Table {
     /// See [`Router::link_window`].
     link_window: AtomicUsize,
     large_slots: Arc<LargeSlots>,
+    fences: Fences,
 }
 
 /// What a router has last taken from the catalog.
@@ -77,12 +79,17 @@ impl Router {
             followed: RwLock::default(),
             link_window: AtomicUsize::new(0),
             large_slots: Arc::default(),
+            fences: Fences::default(),
         }))
     }
 
     /// The size at which a link that follows a source ends its next batch. It adapts to the speed of the shards.
     pub(super) fn link_window(&self) -> &AtomicUsize {
         &self.0.link_window
+    }
+
+    pub(super) fn fences(&self) -> &Fences {
+        &self.0.fences
     }
 
     pub(super) fn downgrade(&self) -> WeakRouter {

@@ -5,6 +5,7 @@ mod consistency;
 mod files;
 mod helpers;
 mod indexer;
+mod instants;
 mod replies;
 mod stalls;
 mod storage;

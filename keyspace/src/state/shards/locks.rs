@@ -218,6 +218,11 @@ impl Locks {
         self.whole.is_some() || self.slots.contains(&slot)
     }
 
+    /// The first slot from this one on that a lock on slots covers.
+    pub(crate) fn first_slot_from(&self, slot: u16) -> Option<u16> {
+        self.slots.range(slot..).next().copied()
+    }
+
     /// Whether a lock on slots covers one in these buckets.
     pub(crate) fn has_slots_in(&self, buckets: Buckets) -> bool {
         self.slots.iter().any(|slot| bucket_of(*slot) & buckets != 0)

@@ -12,13 +12,15 @@ use super::{Engine, LOCK_TIMEOUT};
 /// slow script is applied late too, but rarely this late.
 const REPLAY_AGE_MS: u64 = 5000;
 
-/// Invariant: `changed_at_ms` and `had_definitions` change only under the keyspace's exclusive lock.
+/// Invariant: `changed_at_ms`, `had_definitions` and `documents_version` change only under the keyspace's exclusive lock.
 #[derive(Default)]
 pub(super) struct IndexWatch {
     /// The group time of the oldest change that the indexer has not taken, or 0.
     changed_at_ms: AtomicU64,
     /// Whether the last changes that it took had a definition. It must then learn of the removal of the last one.
     had_definitions: AtomicBool,
+    /// See [`Engine::documents_version`].
+    documents_version: AtomicU64,
     /// See [`TakenChanges::are_replayed`].
     is_replaying: AtomicBool,
     wakeup: Signal,
@@ -70,6 +72,16 @@ impl Engine {
         self.index_watch.changed_at_ms.load(SeqCst)
     }
 
+    /// How often the indexer has taken any changes.
+    pub(in crate::shard) fn documents_version(&self) -> u64 {
+        self.index_watch.documents_version.load(SeqCst)
+    }
+
+    /// Whether certainly no indexed key and no definition has changed since the indexer took this version.
+    pub(in crate::shard) fn has_documents_of(&self, version: u64) -> bool {
+        self.unless_busy(|keyspace| !keyspace.has_index_changes() && self.documents_version() == version) == Some(true)
+    }
+
     /// The latest state, if the indexer has taken all its changes. `None` also while an entry is applied.
     pub(in crate::shard) fn view_without_index_changes(&self) -> Option<View> {
         let keyspace = self.keyspace.try_read()?;
@@ -91,6 +103,9 @@ impl Engine {
     }
 
     fn take_from(&self, keyspace: &mut Keyspace, prefixes: Option<Vec<Vec<u8>>>) -> TakenChanges {
+        // The changes of keys with new prefixes were not listed so far.
+        let has_changes = keyspace.has_index_changes() || prefixes.is_some();
+        self.index_watch.documents_version.fetch_add(has_changes.into(), SeqCst);
         self.index_watch.had_definitions.store(keyspace.has_definitions(), SeqCst);
         let changed_at_ms = self.index_watch.changed_at_ms.swap(0, SeqCst);
         let are_replayed = self.index_watch.is_replaying.swap(false, SeqCst);

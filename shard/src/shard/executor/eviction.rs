@@ -203,6 +203,7 @@ impl Executor {
         if last.as_ref().is_some_and(|last| seen >= last.revision)
             && let Some(unit) = self.choose_keys(evictor, excess, deadline).await
         {
+            let _passage = self.pass_fence(deadline).await;
             let outcome = self.propose(self.group.propose_upkeep(unit), deadline).await;
             *last = None;
             match outcome {

@@ -38,6 +38,11 @@ impl Executor {
         self.remove_expired(&due, deadline).await
     }
 
+    /// Like [`Executor::advance_time`], but changes no key. So it outdates no view, and need not wait at the fence.
+    pub(super) async fn advance_only_time<T>(&self, deadline: Instant) -> Result<(), Attempt<T>> {
+        self.propose_expiry(&[], deadline).await
+    }
+
     /// Active expiry: proposes the removal of expired keys in batches until none are left. Runs on the leader. Keys
     /// that could not be removed stay hidden, and the next call proposes them again.
     pub async fn expire(&self) {
@@ -63,6 +68,11 @@ impl Executor {
     /// Proposes an entry that removes these keys, each with its database, if they have expired by the time of the
     /// entry.
     async fn remove_expired<T>(&self, due: &[(u16, Bytes)], deadline: Instant) -> Result<(), Attempt<T>> {
+        let _passage = self.pass_fence(deadline).await;
+        self.propose_expiry(due, deadline).await
+    }
+
+    async fn propose_expiry<T>(&self, due: &[(u16, Bytes)], deadline: Instant) -> Result<(), Attempt<T>> {
         // Reads depend on this unit, so it is proposed as *upkeep*, which may use the reserve of a full disk.
         let unit = encode_expire_unit(due.iter().map(|(db, key)| (*db, &key[..])));
         match self.propose(self.group.propose_upkeep(unit), deadline).await {

@@ -8,6 +8,8 @@
 //! Invariant: a transaction has locked all its shards before any part runs. So it is enough that the leader waits for
 //! the locks that it finds when the listing arrives. Buckets move only without locks, so no part that has yet to run
 //! can escape to another shard.
+//!
+//! That wait alone does not hide a transaction that begins later. A read view does (`tenant/read_view.rs`).
 
 use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, UnitKind, encode_admitted_unit};

@@ -14,10 +14,11 @@ use bytes::Bytes;
 use quorate_common::background::BackgroundThreads;
 use quorate_common::config::ReadMode;
 use quorate_common::memory::{Limit, no_room_for_reply};
+use quorate_common::metrics::waits::Cause;
 use quorate_common::offload::Workers;
 use quorate_keyspace::level::NAMED_LIMITS;
 use quorate_keyspace::reply::{LARGEST, ReplyBuf};
-use quorate_keyspace::{Budget, Moment};
+use quorate_keyspace::{Budget, Moment, View};
 use quorate_raft::Group;
 use tokio::time::Instant;
 
@@ -76,6 +77,11 @@ impl LongRead {
             return Some(FinishedRead { result: Err(ExecError::NotDone(Refusal::Loading)), moment, term });
         }
 
+        let result = self.run_on(engine, &view, &moment);
+        Some(FinishedRead { result, moment, term })
+    }
+
+    fn run_on(self, engine: &Engine, view: &View, moment: &Moment) -> Result<ReadReplies, ExecError> {
         // The first command runs whatever it costs. Later commands run only while they are cheap.
         let budget = Budget {
             must: true,
@@ -85,7 +91,7 @@ impl LongRead {
             may_need_memory: self.may_need_memory,
         };
         let mut out = ReplyBuf::asking(self.reservation.grant());
-        let result = match engine.read_long_unit(&view, &moment, &self.unit, budget, &mut out) {
+        match engine.read_long_unit(view, moment, &self.unit, budget, &mut out) {
             Ok(commands) => {
                 let mut replies = out.take_pieces();
                 if engine.level() >= NAMED_LIMITS {
@@ -95,8 +101,7 @@ impl LongRead {
                 Ok(ReadReplies { commands, replies, revision: None })
             }
             Err(corrupt) => Err(ExecError::invalid(format!("a malformed request from another member: {corrupt}"))),
-        };
-        Some(FinishedRead { result, moment, term })
+        }
     }
 }
 
@@ -173,6 +178,35 @@ impl Executor {
         }
     }
 
+    /// Runs a unit of reads on a view that the caller has taken, at the time `now_ms`, on a background thread.
+    pub(super) async fn read_view_long(
+        &self,
+        view: View,
+        now_ms: u64,
+        may_need_memory: bool,
+        unit: Bytes,
+    ) -> Result<(ReadReplies, Moment), ExecError> {
+        let _wait = self.metrics.waits.begin(Cause::Command);
+        let reservation = self.reply_memory().begin(&self.metrics.local);
+        let read = LongRead { unit, needs_lease: false, may_need_memory, reservation: reservation.clone() };
+        let engine = self.engine.clone();
+        let work = move || {
+            let mut moment = engine.moment().with_switch(engine.script_switch());
+            moment.now_ms = now_ms;
+            let _relief = engine.memory().local.headroom().begin_view_relief();
+            (read.run_on(&engine, &view, &moment), moment)
+        };
+
+        let done = self.unless_disk_hangs(self.in_background(Pool::Reads, work)).await?;
+        let (result, moment) = done.ok_or_else(failed_here)?;
+
+        #[cfg(madsim)]
+        tokio::time::sleep(self.engine.time_of(moment.steps())).await;
+
+        reservation.hand_over();
+        Ok((result?, moment))
+    }
+
     /// Runs work on a background thread. Returns `None` if it has panicked, or could not read flash.
     pub(in crate::shard) async fn in_background<T: Send + 'static>(
         &self,
@@ -192,8 +226,12 @@ impl Executor {
 
         // `run` returns `None` after a panic, and `work` does so after a failure of the disk.
         let done = self.unless_disk_hangs(self.long_reads.run(Pool::Reads, work)).await?;
-        done.flatten().ok_or_else(|| ExecError::invalid("the command failed on this member; see its log"))
+        done.flatten().ok_or_else(failed_here)
     }
+}
+
+fn failed_here() -> ExecError {
+    ExecError::invalid("the command failed on this member; see its log")
 }
 
 /// The threads and the reply memory for one tenant's long reads.

@@ -11,6 +11,7 @@
 //! | whether this member can serve a request | `availability.rs` |
 //! | writes | `writes.rs`, `outcome.rs`; on the leader: `proposal.rs`, `eviction.rs`, `lock_queue.rs`, `full_disk.rs` |
 //! | reads | `reads.rs`, whose header lists the others |
+//! | reads of several shards that name no keys | `views.rs`, `fence.rs` |
 //! | requests between members | `peers.rs`, `leader_queries.rs`, [`wire`] |
 //! | the requests of pools | `quick_reads.rs`, `shared_reads.rs` |
 //!
@@ -47,6 +48,7 @@ mod error;
 mod eviction;
 mod expiry;
 mod export_turns;
+mod fence;
 mod follower_reads;
 mod full_disk;
 mod inspections;
@@ -77,6 +79,7 @@ mod sites;
 mod steps;
 mod unit;
 mod uses;
+mod views;
 pub mod wire;
 mod writes;
 
@@ -86,7 +89,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
-use quorate_keyspace::View;
+use quorate_keyspace::{Probe, View};
 use quorate_raft::{Group, Node, Pieces, Signal};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -118,6 +121,8 @@ pub(crate) use searcher::Searcher;
 pub use shared_reads::SharedReads;
 pub(super) use unit::OnLock;
 pub use unit::{ClientCommand, Permitted, Unit};
+pub(crate) use views::{RaisedFence, ShardView};
+pub use views::{ViewDemand, ViewUse};
 pub(crate) use writes::BUDGET_PAUSES;
 pub use writes::CommitPolicy;
 
@@ -162,6 +167,8 @@ pub struct Executor {
     /// delete them.
     followed: steps::Followed,
     lock_queue: lock_queue::LockQueue,
+    fence: fence::Fence,
+    kept_views: views::KeptViews,
     /// Whether the catalog no longer lists this shard.
     is_deleted: AtomicBool,
     /// Signals that `is_deleted` was set.
@@ -188,6 +195,25 @@ impl ReadReplies {
         Self { commands, replies: Vec::new(), revision: None }
     }
 
+    /// Separates the replies to a [probed](Probe::unit) unit from their probe.
+    ///
+    /// # Errors
+    /// If they are too short to have one.
+    pub fn split_probe(self) -> Result<(Pieces, Probe), ExecError> {
+        let malformed = || ExecError::invalid("a shard has sent a malformed reply");
+
+        // The probe may lie in several pieces.
+        let mut pieces = self.replies;
+        let mut last = pieces.pop().ok_or_else(malformed)?;
+        while last.len() < Probe::BYTES {
+            last = [pieces.pop().ok_or_else(malformed)?, last].concat().into();
+        }
+
+        let probe = Probe::take(&mut last).ok_or_else(malformed)?;
+        pieces.push(last);
+        Ok((pieces, probe))
+    }
+
     /// Returns the replies in one piece.
     pub(crate) fn joined(self) -> Bytes {
         joined(self.replies)
@@ -195,7 +221,7 @@ impl ReadReplies {
 }
 
 /// Concatenates pieces. A single piece is not copied.
-fn joined(mut pieces: Pieces) -> Bytes {
+pub(crate) fn joined(mut pieces: Pieces) -> Bytes {
     if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() }
 }
 
@@ -234,6 +260,8 @@ impl Executor {
             heard_moves: AtomicU64::new(0),
             followed: steps::Followed::default(),
             lock_queue: lock_queue::LockQueue::default(),
+            fence: fence::Fence::default(),
+            kept_views: views::KeptViews::default(),
             is_deleted: AtomicBool::new(false),
             deleted: Signal::default(),
             this: this.clone(),

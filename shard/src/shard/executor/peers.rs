@@ -234,6 +234,13 @@ impl Executor {
                     Response::done,
                 )
             }
+            Request::View(request) => {
+                respond(Box::pin(self.answer_view_request(from, request)).await, |answer| Response::Done {
+                    answered: answer.commands,
+                    revision: answer.revision.unwrap_or(0),
+                    replies: answer.replies,
+                })
+            }
             Request::Server { proto, db, args } => match Box::pin(self.barrier(deadline)).await {
                 Some(failure) => respond(failure, Response::done),
                 None => Response::done(runner.run(proto, db, args).await),

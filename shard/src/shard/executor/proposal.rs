@@ -9,9 +9,10 @@
 //! | 1 | eviction | a very large unit | room below the tenant's ceiling | until the deadline | |
 //! | 2 | memory | a large unit, unless it is a step | room for its copies in this process | half of its time | a *reservation* |
 //! | 3 | indexer | a unit that may write documents, unless it is a step | an indexer that is behind | a fixed delay | |
-//! | 4 | locks | a unit whose keys may be locked | earlier units and locks on its keys | 3/4 of `write-timeout` | a *place* |
-//! | 5 | log share | a large unit, unless it is a step or has a place | the tenant's earlier large units | half of its time | a *turn* |
-//! | 6 | commit | every unit | a majority, and this replica | until the deadline | |
+//! | 4 | fence | a unit that begins to change keys | a member that takes a view of all shards | half of its time | a *passage* |
+//! | 5 | locks | a unit whose keys may be locked | earlier units and locks on its keys | 3/4 of `write-timeout` | a *place* |
+//! | 6 | log share | a large unit, unless it is a step or has a place | the tenant's earlier large units | half of its time | a *turn* |
+//! | 7 | commit | every unit | a majority, and this replica | until the deadline | |
 //!
 //! # Why the waits cannot deadlock
 //!
@@ -21,13 +22,15 @@
 //!   held by units further down this list, and by requests. A request gives it up if its client stalls, but keeps it
 //!   while its own unit waits here. So wait 2 has a timeout.
 //! * What ends wait 3 needs no unit of this list: the indexer needs only entries that are already applied.
-//! * A unit with a place or a turn goes straight to wait 6, which depends only on consensus. So it never holds one of
-//!   them while it waits for the other. Within wait 4, a unit waits only for earlier places and for locks.
+//! * Wait 4 ends with the lifetime of the fence. A member that raises the fence waits for the passages, and then for
+//!   the locks. The steps that end those do not wait.
+//! * A unit with a place or a turn goes straight to wait 7, which depends only on consensus. So it never holds one of
+//!   them while it waits for the other. Within wait 5, a unit waits only for earlier places and for locks.
 //! * That leaves cross-shard transactions, which hold a turn and locks while their *steps* pass this list. So a step
 //!   never waits for a turn. It also skips waits 2 and 3, because it may end a lock for which others wait.
 //!   `lock_queue.rs` shows that the locks themselves form no lasting circle.
 //!
-//! A new wait belongs before wait 4, unless the unit must hold something for it. Steps must skip it, unless it ends
+//! A new wait belongs before wait 5, unless the unit must hold something for it. Steps must skip it, unless it ends
 //! without any other unit.
 
 use bytes::Bytes;
@@ -39,6 +42,7 @@ use quorate_raft::{Chain, ProposeError};
 use tokio::time::{Instant, timeout};
 
 use super::eviction::LARGE_WRITE_BYTES;
+use super::fence::TurnedBack;
 use super::lock_queue::{GaveWay, Place};
 use super::{Attempt, ExecError, Executor, OnLock, Refusal, left};
 use crate::shard::log_share::{LARGE_UNIT_BYTES, Turn};
@@ -79,7 +83,20 @@ impl Executor {
             Box::pin(self.wait_for_indexer()).await;
         }
 
-        // 4. Locks. The unit keeps its place until it is applied, so that later units on its keys wait for it.
+        // 4. The fence, which a tenant that was never split does not raise. The unit keeps its passage until it is
+        // applied.
+        let mut _passage = None;
+        if self.engine.moves() > 0 {
+            _passage = match self.fence.try_pass() {
+                Some(passage) => Some(passage),
+                None => match Box::pin(self.pass_raised_fence(&unit.first, deadline)).await {
+                    Ok(passage) => passage,
+                    Err(TurnedBack) => return Attempt::Again,
+                },
+            };
+        }
+
+        // 5. Locks. The unit keeps its place until it is applied, so that later units on its keys wait for it.
         let mut place = None;
         if on_lock == OnLock::Wait && self.may_queue(&unit.first) {
             place = match Box::pin(self.wait_for_locks(&mut unit)).await {
@@ -89,13 +106,13 @@ impl Executor {
             };
         }
 
-        // 5. The tenant's share of the log. The unit keeps its turn until it is applied.
+        // 6. The tenant's share of the log. The unit keeps its turn until it is applied.
         let mut _turn = None;
         if place.is_none() && needs_log_turn(&unit) {
             _turn = Box::pin(self.log_turn(unit.size(), deadline)).await;
         }
 
-        // 6. The commit. The write must not hand an element to a blocked client whose member has disconnected.
+        // 7. The commit. The write must not hand an element to a blocked client whose member has disconnected.
         self.follow_connections();
         let was_disputed = self.engine.integrity().is_disputed();
         if was_disputed && exposes_keys(&unit.first) {

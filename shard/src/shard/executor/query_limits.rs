@@ -14,6 +14,8 @@ use super::reply_memory::LongReply;
 use super::{ExecError, Pool, Refusal, Searcher, left};
 use crate::shard::indexer::Version;
 
+/// How long after its timeout a query waits for the leader's error, which names the cause.
+pub(super) const ERROR_GRACE: Duration = Duration::from_millis(500);
 /// The limit for the option `TIMEOUT`.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -32,14 +34,19 @@ pub(crate) struct Query {
     /// `Lease` or `Quorum`.
     pub(super) mode: ReadMode,
     /// When it times out.
-    pub(super) ends_at: Instant,
+    pub(crate) ends_at: Instant,
+}
+
+/// The timeout that a request names.
+pub(super) fn own_timeout(request: &Request) -> Option<Duration> {
+    request.timeout_ms().map(|ms| Duration::from_millis(ms).min(LONGEST_TIMEOUT))
 }
 
 impl Query {
     /// Begins a query of this member's client. The request's own timeout replaces `default_timeout`.
     pub(crate) fn begin(request: Arc<Request>, mode: ReadMode, default_timeout: Duration) -> Self {
-        let own_timeout = request.timeout_ms().map(|ms| Duration::from_millis(ms).min(LONGEST_TIMEOUT));
-        Self::within(request, mode, own_timeout.unwrap_or(default_timeout))
+        let time_left = own_timeout(&request).unwrap_or(default_timeout);
+        Self::within(request, mode, time_left)
     }
 
     /// Begins a query that has this much time left.
@@ -49,6 +56,14 @@ impl Query {
 
     pub(crate) fn request(&self) -> &Arc<Request> {
         &self.request
+    }
+
+    /// Waits for shards until the query times out, and a little longer for their errors, which name the cause.
+    pub(crate) async fn await_shards<T>(
+        &self,
+        work: impl Future<Output = Result<T, ExecError>>,
+    ) -> Result<T, ExecError> {
+        timeout(left(self.ends_at) + 2 * ERROR_GRACE, work).await.map_err(|_| timed_out())?
     }
 
     /// Waits for some work until the query times out.

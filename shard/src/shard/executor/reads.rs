@@ -323,7 +323,7 @@ impl Executor {
 
     /// Counts the memory of the leader's replies until the client has taken them. Fails if they exceed
     /// `reply-memory-limit` or the tenant's account.
-    fn charge_forwarded(&self, answer: ReadReplies) -> Result<ReadReplies, ExecError> {
+    pub(super) fn charge_forwarded(&self, answer: ReadReplies) -> Result<ReadReplies, ExecError> {
         match self.reply_memory().hold(&self.metrics.local, answer.replies) {
             Ok(replies) => Ok(ReadReplies { replies, ..answer }),
             Err(limit) => Err(self.lacks_reply_memory(limit)),

@@ -5,6 +5,9 @@
 //! (`indexer/`).
 //!
 //! Only the leader waits for locks, for rescans, and for the entry that expires keys. A follower forwards such queries.
+//!
+//! With several shards, or in a transaction, these steps take a view instead, on which the query runs later
+//! (`views.rs`).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,13 +18,13 @@ use parking_lot::Mutex;
 use quorate_common::config::ReadMode;
 use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::{CmdError, View, level};
-use quorate_raft::MemberId;
+use quorate_raft::{MemberId, Trust};
 use quorate_search::{Answer, Budget, Limits, Request};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, timeout};
 
-use super::query_limits::{Query, QueryLimits, QueryMemory, refused, timed_out};
+use super::query_limits::{ERROR_GRACE, Query, QueryLimits, QueryMemory, refused, timed_out};
 use super::searcher::Searcher;
 use super::{Attempt, ExecError, NO_GRACE, ReadReplies, Refusal, left, wire};
 use crate::shard::engine::lacks_data;
@@ -30,8 +33,6 @@ use crate::shard::indexer::{IndexedView, Loan};
 /// Maximum number of queries that the leader runs for other members. They can wait long, and must leave room for other
 /// requests.
 pub(super) const MAX_FORWARDED_QUERIES: usize = 256;
-/// How long after its timeout a query waits for the leader's error, which names the cause.
-const ERROR_GRACE: Duration = Duration::from_millis(500);
 
 /// The simulator has no background thread. So a query with a `TIMEOUT` counts as slow there, and keeps its index for
 /// this long.
@@ -58,9 +59,9 @@ enum Run {
 
 /// The least that a query must see.
 #[derive(Clone, Copy)]
-struct Floor {
-    revision: u64,
-    now_ms: u64,
+pub(super) struct Floor {
+    pub(super) revision: u64,
+    pub(super) now_ms: u64,
 }
 
 impl Searcher<'_> {
@@ -80,13 +81,17 @@ impl Searcher<'_> {
                 }
             }
         };
-        timeout(left(query.ends_at) + 2 * ERROR_GRACE, attempts).await.map_err(|_| timed_out())?
+        query.await_shards(attempts).await
     }
 
     /// Makes an attempt that counts only if the replica is intact throughout, and not disputed.
     async fn while_intact<T>(self, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
         let trust = self.executor.engine.integrity().trust();
-        let attempt = attempt.await;
+        self.if_intact(trust, attempt.await)
+    }
+
+    /// Lets an attempt count only if the replica has been intact since `trust`, and is not disputed.
+    pub(super) fn if_intact<T>(self, trust: Trust, attempt: Attempt<T>) -> Attempt<T> {
         match attempt {
             Attempt::Done(result) if self.executor.engine.integrity().holds(trust) => {
                 Attempt::Done(self.executor.check_undisputed().and(result))
@@ -107,7 +112,7 @@ impl Searcher<'_> {
             match self.run_query(query, floor).await {
                 Ok(Run::Answered(answer, bytes)) => return self.charged(*answer, bytes),
                 Ok(Run::Incomplete(index)) => {
-                    if let Some(failure) = self.await_rescan(query, &index).await {
+                    if let Some(failure) = self.await_rescan(query.ends_at, &index).await {
                         return failure;
                     }
                 }
@@ -125,7 +130,7 @@ impl Searcher<'_> {
     }
 
     /// Confirms the leadership, and waits for the present locks. Returns the result of the attempt if that fails.
-    async fn prepare_query<T>(self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
+    pub(super) async fn prepare_query<T>(self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
         #[cfg(madsim)]
         if mutants::on(Mutant::QueryIgnoresLocks) {
             return self.executor.barrier(deadline).await;
@@ -135,20 +140,20 @@ impl Searcher<'_> {
 
     /// Waits until an index is complete. Returns the result of the attempt if the query times out, or the leadership
     /// ends.
-    async fn await_rescan<T>(self, query: &Query, index: &[u8]) -> Option<Attempt<T>> {
+    pub(super) async fn await_rescan<T>(self, ends_at: Instant, index: &[u8]) -> Option<Attempt<T>> {
         let group = &self.executor.group;
         let waited = tokio::select! {
             biased;
             () = group.leadership().until(|| !group.is_leader()) => return Some(Attempt::Again),
-            waited = query.in_time(self.executor.indexer.until_complete(index)) => waited,
+            waited = timeout(left(ends_at), self.executor.indexer.until_complete(index)) => waited,
         };
         waited.err()?;
         Some(Attempt::Done(Err(self.error_of_rescan(index)?)))
     }
 
-    /// The error for a query that has timed out while it waited for a step.
-    fn error_of_step(self, request: &Request) -> ExecError {
-        let index = self.executor.engine.with(|view| view.index_name(request.index()).map(Cow::into_owned));
+    /// The error for a query that has timed out while it waited for a step. `name` can be an alias.
+    pub(super) fn error_of_step(self, name: &[u8]) -> ExecError {
+        let index = self.executor.engine.with(|view| view.index_name(name).map(Cow::into_owned));
         if let Some(error) = index.and_then(|index| self.error_of_rescan(&index)) {
             return error;
         }
@@ -185,18 +190,38 @@ impl Searcher<'_> {
 
     /// Runs a query on a follower's replica. [`Attempt::Again`] means that it needs the leader.
     async fn search_own_replica(self, leader: MemberId, query: &Query) -> Attempt<(Answer, QueryMemory)> {
-        if self.executor.engine.is_fed() || !self.executor.catch_up_for_read(leader, query.mode).await {
+        if !self.prepare_own_replica(leader, query.mode).await {
             return Attempt::Again;
+        }
+        self.attempt_of(self.run_query(query, self.floor_of_query()).await)
+    }
+
+    /// Lets a follower's replica catch up. Returns whether a query may run on it: it is recent enough, and has no lock.
+    pub(super) async fn prepare_own_replica(self, leader: MemberId, mode: ReadMode) -> bool {
+        if self.executor.engine.is_fed() || !self.executor.catch_up_for_read(leader, mode).await {
+            return false;
         }
 
         let has_locks = self.executor.engine.with(View::has_locks);
         #[cfg(madsim)]
         let has_locks = has_locks && !mutants::on(Mutant::QueryIgnoresLocks);
-        if has_locks {
-            return Attempt::Again;
-        }
+        !has_locks
+    }
 
-        match self.run_query(query, self.floor_of_query()).await {
+    /// Makes one attempt on an index that the caller has borrowed. `lag_ms` is for FT.INFO.
+    pub(super) async fn search_loan(
+        self,
+        query: &Query,
+        loan: Loan,
+        view: View,
+        lag_ms: u64,
+    ) -> Attempt<(Answer, QueryMemory)> {
+        self.attempt_of(self.run_on_loan(query, loan, view, lag_ms).await)
+    }
+
+    /// The end of an attempt that does not wait for any obstacle.
+    fn attempt_of(self, run: Result<Run, ExecError>) -> Attempt<(Answer, QueryMemory)> {
+        match run {
             Ok(Run::Answered(answer, bytes)) => self.charged(*answer, bytes),
             Ok(Run::Incomplete(_) | Run::ExpiryDue | Run::Displaced | Run::Unusable) => Attempt::Again,
             Err(error) => Attempt::Done(Err(error)),
@@ -204,7 +229,7 @@ impl Searcher<'_> {
     }
 
     /// Call this once the replica is recent enough.
-    fn floor_of_query(self) -> Floor {
+    pub(super) fn floor_of_query(self) -> Floor {
         Floor { revision: self.executor.revision(), now_ms: self.executor.engine.now_ms() }
     }
 
@@ -226,7 +251,9 @@ impl Searcher<'_> {
         let current = query.in_time(self.executor.indexer.current()).await;
         drop(wait);
 
-        let Some(indexed) = current.map_err(|_| self.error_of_step(&query.request))? else { return Ok(Run::Unusable) };
+        let Some(indexed) = current.map_err(|_| self.error_of_step(query.request.index()))? else {
+            return Ok(Run::Unusable);
+        };
         if indexed.view.revision() < floor.revision || !self.has_own_state() {
             return Ok(Run::Unusable);
         }
@@ -241,21 +268,16 @@ impl Searcher<'_> {
         let loan = self.executor.indexer.loans.lend(&indexed.indexes, &name);
         let loan = loan.ok_or_else(|| refused(&query.request.unknown_index()))?;
         drop(indexed);
+        self.run_on_loan(query, loan, view, lag_ms).await
+    }
 
+    /// Runs a query on a background thread, which also frees the index and the view if they are outdated by then.
+    async fn run_on_loan(self, query: &Query, loan: Loan, view: View, lag_ms: u64) -> Result<Run, ExecError> {
         #[cfg(madsim)]
         if query.request.timeout_ms().is_some() {
             tokio::time::sleep(SLOW_QUERY).await;
         }
 
-        let mut run = self.run_on_loan(query, loan, view).await?;
-        if let Run::Answered(answer, _) = &mut run {
-            answer.set_lag_ms(lag_ms);
-        }
-        Ok(run)
-    }
-
-    /// Runs a query on a background thread, which also frees the index and the view if they are outdated by then.
-    async fn run_on_loan(self, query: &Query, loan: Loan, view: View) -> Result<Run, ExecError> {
         // While the query waits for a thread, its loan stays here. So it can return that if it ends, or is recalled.
         let version = loan.version().clone();
         let waiting = Arc::new(Mutex::new(Some((loan, view))));
@@ -280,7 +302,8 @@ impl Searcher<'_> {
             let answered = loan.index.answer(&view, &request, &Budget::new(&limits));
             drop((loan, view, relief));
 
-            let answer = answered?;
+            let mut answer = answered?;
+            answer.set_lag_ms(lag_ms);
             let bytes = answer.bytes();
             Ok(Run::Answered(Box::new(answer), bytes))
         };
@@ -292,7 +315,7 @@ impl Searcher<'_> {
     }
 
     /// Whether the keyspace is still that of a replica. A member frees it only after it has become fed.
-    fn has_own_state(self) -> bool {
+    pub(super) fn has_own_state(self) -> bool {
         !self.executor.engine.is_fed() || self.executor.group.is_leader()
     }
 
@@ -317,7 +340,11 @@ impl Searcher<'_> {
         }
     }
 
-    async fn decode_answer(self, query: &Query, response: ReadReplies) -> Result<(Answer, QueryMemory), ExecError> {
+    pub(super) async fn decode_answer(
+        self,
+        query: &Query,
+        response: ReadReplies,
+    ) -> Result<(Answer, QueryMemory), ExecError> {
         // The response exists twice while it is decoded.
         let encoded_bytes: usize = response.replies.iter().map(Bytes::len).sum();
         let memory = self.charge_result(2 * encoded_bytes)?;
@@ -338,6 +365,19 @@ impl Searcher<'_> {
         user: Option<&[u8]>,
         args: &[Bytes],
     ) -> Attempt<Bytes> {
+        let search = |query: Query| async move { self.search_as_leader(&query, self.executor.deadline()).await };
+        self.answer_for_peer(mode, time_left, user, args, search).await
+    }
+
+    /// Parses the query of another member, lets `search` make one attempt, and encodes the answer.
+    pub(super) async fn answer_for_peer<F: Future<Output = Attempt<(Answer, QueryMemory)>>>(
+        self,
+        mode: ReadMode,
+        time_left: Duration,
+        user: Option<&[u8]>,
+        args: &[Bytes],
+        search: impl FnOnce(Query) -> F,
+    ) -> Attempt<Bytes> {
         let Ok(_place) = self.executor.forwarded_queries.try_acquire() else { return Attempt::Again };
 
         let arguments: Vec<&[u8]> = args.iter().map(|argument| &argument[..]).collect();
@@ -346,7 +386,7 @@ impl Searcher<'_> {
             Err(error) => return Attempt::Done(Err(refused(&error))),
         };
 
-        let (answer, memory) = match self.search_as_leader(&query, self.executor.deadline()).await {
+        let (answer, memory) = match search(query.clone()).await {
             Attempt::Done(Ok(charged)) => charged,
             Attempt::Done(Err(error)) => return Attempt::Done(Err(error)),
             Attempt::Again => return Attempt::Again,
@@ -362,6 +402,15 @@ impl Searcher<'_> {
 
 /// Fails unless a state can answer the request.
 fn check_view(view: &View, request: &Request) -> Result<(), ExecError> {
+    check_buckets(view)?;
+    if view.index_name(request.index()).is_none() {
+        return Err(refused(&request.unknown_index()));
+    }
+    Ok(())
+}
+
+/// Fails unless a state has buckets, and their data.
+pub(super) fn check_buckets(view: &View) -> Result<(), ExecError> {
     // The target of a move gets the definitions only with its first buckets.
     if view.layout().buckets == 0 {
         return Err(ExecError::MOVED);
@@ -369,20 +418,21 @@ fn check_view(view: &View, request: &Request) -> Result<(), ExecError> {
     if lacks_data(view) {
         return Err(ExecError::NotDone(Refusal::Loading));
     }
-    if view.index_name(request.index()).is_none() {
-        return Err(refused(&request.unknown_index()));
-    }
     Ok(())
 }
 
 /// Why a request cannot run on these indexes yet.
-fn obstacle(IndexedView { indexes, view }: &IndexedView, request: &Request, floor: Floor) -> Option<Run> {
+fn obstacle(indexed: &IndexedView, request: &Request, floor: Floor) -> Option<Run> {
+    let IndexedView { indexes, view } = indexed;
     if indexes.progress_before(view, request).is_some() {
         let index = view.index_name(request.index()).unwrap_or_default();
         return Some(Run::Incomplete(index.into_owned()));
     }
+    is_expiry_due(indexed, floor).then_some(Run::ExpiryDue)
+}
 
-    // The indexes know only the time of the last entry.
+/// Whether a document has expired since the last entry, whose time is the only one that the indexes know.
+pub(super) fn is_expiry_due(IndexedView { indexes, view }: &IndexedView, floor: Floor) -> bool {
     let has_expired = indexes.next_expiry_ms().is_some_and(|expiry_ms| expiry_ms <= floor.now_ms);
-    (has_expired && view.now_ms() < floor.now_ms).then_some(Run::ExpiryDue)
+    has_expired && view.now_ms() < floor.now_ms
 }

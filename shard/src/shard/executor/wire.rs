@@ -10,6 +10,8 @@ use quorate_keyspace::reply::Proto;
 use quorate_raft::Pieces;
 use quorate_raft::services::{self, PeerRequest, PeerResponse};
 
+pub use super::views::ViewRequest;
+
 /// The id of this service on the peer transport.
 pub const SERVICE: u8 = services::COMMANDS;
 /// Size of the header before the replies.
@@ -119,6 +121,8 @@ pub enum Request {
         /// How many documents it has to lose.
         count: u64,
     },
+    /// Concerns a view or the fence. Needs [`level::READ_VIEWS`](quorate_keyspace::level::READ_VIEWS).
+    View(ViewRequest),
 }
 
 /// The response.
@@ -151,6 +155,8 @@ const EVICT_DOCUMENTS: u8 = 19;
 const READS: u8 = 11;
 /// Set in the first byte of a shared read that a majority must confirm.
 const BY_QUORUM: u8 = 128;
+/// The first byte of [`Request::View`].
+const VIEW: u8 = 24;
 /// A larger request may have to wait for memory, or for its share of the log.
 const LIGHT_BYTES: usize = 16 << 10;
 
@@ -231,6 +237,10 @@ impl Request {
                 for arg in user.iter().chain(args) {
                     put_bytes(&mut out, arg);
                 }
+            }
+            Request::View(request) => {
+                out.put_u8(VIEW);
+                request.put(&mut out);
             }
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
@@ -319,6 +329,7 @@ impl Request {
                 }
                 Ok(Request::Search { quorum: flags & 1 != 0, timeout_ms, user, args })
             }
+            VIEW => ViewRequest::decode(bytes).map(Request::View),
             5 if bytes.is_empty() => Ok(Request::Level),
             6 if bytes.is_empty() => Ok(Request::Position),
             7 if bytes.len() == 16 + 8 + 1 => {
@@ -476,6 +487,13 @@ mod tests {
             Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
             Request::Search { quorum: true, timeout_ms: 7, user: None, args: vec![Bytes::from_static(b"ft.info")] },
             Request::Search { quorum: false, timeout_ms: 0, user: Some(Bytes::new()), args: vec![Bytes::new()] },
+            Request::View(ViewRequest::Read {
+                id: 7,
+                now: quorate_raft::GroupTime { era: 1, ms: 8 },
+                may_need_memory: true,
+                unit: Bytes::from("unit"),
+            }),
+            Request::View(ViewRequest::LowerFence { id: u64::MAX }),
             Request::Level,
             Request::Position,
             Request::ReadIndex(ReadMode::Lease),

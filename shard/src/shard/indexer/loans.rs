@@ -103,6 +103,22 @@ impl Version {
         sleep(SHORT_HOLD).await;
     }
 
+    /// Waits until a view that keeps this version for later queries has to give it back.
+    pub(in crate::shard) async fn until_overdue(&self) {
+        self.until_recalled().await;
+
+        let awaited_too_long = async {
+            self.outdated.until(|| matches!(self.standing(), Standing::Awaited { .. })).await;
+            sleep(if self.do_writes_await_eviction() { Duration::ZERO } else { LONGEST_HOLD }).await;
+            self.outdated.until(|| matches!(self.standing(), Standing::Awaited { .. })).await;
+        };
+        tokio::select! {
+            biased;
+            () = awaited_too_long => {}
+            () = self.metrics.local.headroom().changed().until(|| self.is_memory_needed()) => {}
+        }
+    }
+
     /// Fails if a query that has been running since `began` has to end.
     pub(in crate::shard) fn check(&self, began: Instant, now: Instant) -> Result<(), CmdError> {
         if now < began + SHORT_HOLD {
@@ -140,12 +156,14 @@ impl Version {
 }
 
 /// An index that one query reads.
+#[derive(Clone)]
 pub(in crate::shard) struct Loan {
     pub(in crate::shard) index: SharedIndex,
     /// Invariant: this field follows `index`, so that the indexer wakes only after the index is released.
     receipt: Receipt,
 }
 
+#[derive(Clone)]
 struct Receipt(Arc<Version>);
 
 impl Drop for Receipt {

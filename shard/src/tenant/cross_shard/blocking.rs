@@ -323,6 +323,7 @@ impl CrossSlotCall {
                 admission: *admission,
                 commands: commands.iter().map(|args| (db, Derived(args))).collect(),
                 read_mode,
+                view: None,
                 buckets: ALL_BUCKETS,
                 client,
                 needs_memory,

@@ -126,6 +126,9 @@ impl Plan {
         kind: UnitKind,
     ) -> Result<Self, CmdError> {
         let mut planner = Planner::new(routes, request, kind);
+        if request.view.is_some() {
+            planner.forbid_remote_reads();
+        }
         for watch in request.head.watches {
             planner.add_watch(watch);
         }

@@ -8,6 +8,8 @@
 //! gap. Its instant is then one at which the keys of all other parts had their values.
 //!
 //! If writes keep disturbing the read, the caller runs it as a transaction with locks.
+//!
+//! Reads that name no keys have none to probe. They run in one round, on a [`ReadView`].
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -20,7 +22,8 @@ use quorate_storage::mutants::{self, Mutant};
 
 use super::plan::{Part, Plan};
 use super::read_room::ReadRoom;
-use crate::shard::executor::{ExecError, Unit};
+use crate::shard::executor::{ExecError, ReadReplies, Unit, joined};
+use crate::tenant::read_view::{ReadView, covers};
 
 /// After this many attempts that writes have disturbed, a read takes locks.
 const ATTEMPTS: usize = 2;
@@ -34,9 +37,11 @@ pub(super) struct Probed {
 
 /// Which instants the parts of a read may show.
 #[derive(Clone, Copy)]
-pub(super) enum Instants {
+pub(super) enum Instants<'a> {
     /// All show the same. A read of whole databases, such as KEYS, must cover these buckets instead.
     One(Buckets),
+    /// All show that of this view. A read of whole databases must also cover the buckets.
+    Of(&'a ReadView, Buckets),
     /// Each may show another, so one round suffices.
     Any,
 }
@@ -47,18 +52,31 @@ pub(super) struct PartsRead {
     pub(super) room: ReadRoom,
 }
 
+impl Probed {
+    fn of(answer: ReadReplies, room: &ReadRoom) -> Result<Self, ExecError> {
+        room.admit(answer.replies.iter().map(Bytes::len).sum())?;
+
+        let (pieces, probe) = answer.split_probe()?;
+        Ok(Self { replies: joined(pieces), probe })
+    }
+}
+
 impl Part {
     /// Runs an encoded unit of reads on the part's shard, and probes its keys.
     async fn probe(&self, mode: ReadMode, reads: &[u8], room: &ReadRoom) -> Result<Probed, ExecError> {
         let unit = Unit::of_member(Probe::unit(reads));
-        let answer = self.shard.read_unit(mode, unit).await?;
-        room.admit(answer.replies.iter().map(Bytes::len).sum())?;
+        Probed::of(self.shard.read_unit(mode, unit).await?, room)
+    }
 
-        let mut replies = answer.joined();
-        match Probe::take(&mut replies) {
-            Some(probe) => Ok(Probed { replies, probe }),
-            None => Err(ExecError::invalid("a shard has sent a malformed reply")),
+    /// Runs the part's commands on a view.
+    async fn read_from(&self, view: &ReadView, mode: ReadMode, room: &ReadRoom) -> Result<Probed, ExecError> {
+        if view.includes(&self.shard) {
+            return Probed::of(view.read(&self.shard, Probe::unit(&self.unit)).await?, room);
         }
+
+        // The primary group runs the commands without keys. Any buckets have moved here after the view was taken.
+        let result = self.probe(mode, &self.unit, room).await?;
+        if result.probe.buckets == 0 { Ok(result) } else { Err(ExecError::MOVED) }
     }
 
     /// The unit of the first round, with the part's commands.
@@ -78,11 +96,13 @@ impl Part {
 
 impl Plan {
     /// Reads all parts, and waits for their memory if necessary. `None` if the keys have kept changing.
-    pub(super) async fn read(&self, mode: ReadMode, instants: Instants) -> Result<Option<PartsRead>, ExecError> {
+    pub(super) async fn read(&self, mode: ReadMode, instants: Instants<'_>) -> Result<Option<PartsRead>, ExecError> {
         let mut room = self.read_room();
         loop {
             let outcome = match instants {
                 Instants::One(buckets) => self.read_at_one_instant(mode, buckets, &room).await,
+                // Boxed, to keep the future of other reads small.
+                Instants::Of(view, buckets) => Box::pin(self.read_from(view, mode, buckets, &room)).await.map(Some),
                 Instants::Any => self.read_once(mode, &room).await.map(Some),
             };
 
@@ -106,11 +126,9 @@ impl Plan {
         buckets: Buckets,
         room: &ReadRoom,
     ) -> Result<Option<Vec<Probed>>, ExecError> {
-        // A read of whole databases has no keys to probe again. It waits for locks instead
-        // (`shard/executor/listings.rs`).
+        // A listing has no view if its client accepts stale reads, or during an upgrade.
         if self.is_whole {
-            let results = self.read_once(mode, room).await?;
-            return if covers(&results, buckets) { Ok(Some(results)) } else { Err(ExecError::MOVED) };
+            return self.if_covering(self.read_once(mode, room).await?, buckets).map(Some);
         }
 
         // This member's replicas lag by different amounts, so local reads could show a part of a transaction.
@@ -136,6 +154,23 @@ impl Plan {
             }
         }
         Ok(None)
+    }
+
+    async fn read_from(
+        &self,
+        view: &ReadView,
+        mode: ReadMode,
+        buckets: Buckets,
+        room: &ReadRoom,
+    ) -> Result<Vec<Probed>, ExecError> {
+        let results = join_all(Vec::from_iter(self.parts.iter().map(|part| part.read_from(view, mode, room)))).await;
+        self.if_covering(results.into_iter().collect::<Result<_, _>>()?, buckets)
+    }
+
+    /// Fails if a read of whole databases has missed some of these buckets, or has seen them twice.
+    fn if_covering(&self, results: Vec<Probed>, buckets: Buckets) -> Result<Vec<Probed>, ExecError> {
+        let is_covering = !self.is_whole || covers(results.iter().map(|result| result.probe.buckets), buckets);
+        if is_covering { Ok(results) } else { Err(ExecError::MOVED) }
     }
 
     /// The shard that this member does not lead, if there is exactly one such shard.
@@ -181,19 +216,4 @@ fn show_one_instant(first: &[Probed], gap: &[Probed], second: &[Probed]) -> bool
     let is_unexpired = first.iter().chain(gap).all(|result| Some(result.probe.due_ms) > latest_ms);
 
     is_unchanged && is_unexpired
-}
-
-/// Whether the shards together have owned all of `buckets`, and no bucket twice. Otherwise buckets have moved during
-/// the read, and it has missed their keys or has seen them twice.
-fn covers(results: &[Probed], buckets: Buckets) -> bool {
-    // `Buckets` has one bit for each bucket.
-    let mut owned: Buckets = 0;
-    for result in results {
-        let overlaps = owned & result.probe.buckets != 0;
-        if overlaps {
-            return false;
-        }
-        owned |= result.probe.buckets;
-    }
-    owned & buckets == buckets
 }

@@ -142,7 +142,9 @@ impl<'r, 'a> Planner<'r, 'a> {
 
     /// Records what a command with these groups demands of the whole plan.
     fn note_demands(&mut self, command: &Command<Handler>, reach: Reach, groups: &[GroupId]) {
-        let is_whole = matches!(reach, Reach::Database | Reach::Everything);
+        // A page of SCAN can reach any slot of its shard.
+        let is_whole =
+            matches!(reach, Reach::Database | Reach::Everything) || command.meta.sharding == Sharding::Cursor;
         let looks_around = matches!(reach, Reach::Around(_));
         let runs_script = matches!(command.handler, Handler::Script(_));
         let changes_code = reach == Reach::Everything && command.meta.group == Group::Scripting;
@@ -159,6 +161,11 @@ impl<'r, 'a> Planner<'r, 'a> {
         self.only_moves &= command.meta.sharding == Sharding::ListEnds;
     }
 
+    /// Records that the commands run on a read view, which has no copies of other shards' values.
+    pub(super) fn forbid_remote_reads(&mut self) {
+        self.cannot_read_remotely = true;
+    }
+
     /// Chooses the coordinator, and encodes the parts as units of this kind.
     pub(super) fn finish(mut self, kind: UnitKind, admission: &Admission<'_>) -> Result<Plan, CmdError> {
         if self.plan.reads_remotely && self.cannot_read_remotely {
@@ -166,7 +173,7 @@ impl<'r, 'a> Planner<'r, 'a> {
         }
 
         // Invariant: the primary shard coordinates all locks of whole shards, so no two of them deadlock.
-        if self.plan.is_whole && !self.plan.is_one_command {
+        if self.plan.is_whole && (!self.plan.is_one_command || self.plan.looks_around) {
             for group in self.all_groups() {
                 self.draft(group);
             }
