@@ -160,6 +160,8 @@ pub struct Plan {
     pub listers: usize,
     /// Number of further clients, which write documents and query an index.
     pub searchers: usize,
+    /// Number of further clients, which check that listings and queries show one instant: 0 or 2.
+    pub auditors: usize,
     /// Number of further clients, which take fencing tokens in two databases of their own.
     pub fencers: usize,
     /// Number of further clients, which each have an event stream in a database of their own.
@@ -292,6 +294,7 @@ impl Plan {
             + self.admins
             + self.listers
             + self.searchers
+            + self.auditors
             + self.fencers
             + self.recorders
             + fillers
@@ -620,6 +623,10 @@ impl Plan {
         if can_search && Chance::new(seed.rotate_left(62)).one_in(3) {
             plan.searchers = if plan.has_sites { 1 } else { 3 };
         }
+        let has_read_views = can_search && plan.tuning.known_level >= level::READ_VIEWS && !plan.has_sites;
+        if has_read_views && (plan.has_shards || plan.searchers > 0) {
+            plan.auditors = 2;
+        }
         let can_fence = can_search && plan.tuning.known_level >= level::REVISIONS && !plan.has_sites;
         if can_fence && Chance::new(seed.rotate_left(33)).one_in(3) {
             plan.use_fencers();
@@ -699,6 +706,7 @@ impl Plan {
             admins: *more.pick(&[0, 0, 0, 2]),
             listers: 0,
             searchers: 0,
+            auditors: 0,
             fencers: 0,
             recorders: 0,
             has_tenant: false,

@@ -41,6 +41,7 @@ pub const TENANT_LEADERS: &str = "leaders of a tenant";
 pub const MOVES: &str = "moves of buckets";
 pub const LONG_PIPELINES: &str = "pipelines for several shards";
 pub const LISTINGS: &str = "listings after a transaction across shards";
+pub const INSTANTS: &str = "listings and queries that were checked for one instant";
 pub const TOKENS: &str = "fencing tokens";
 pub const EVENTS: &str = "entries of event streams";
 pub const QUERIES: &str = "queries";
@@ -75,6 +76,7 @@ const CHIEF: &[(u64, &str)] = &[
     (80, MOVES),
     (80, LONG_PIPELINES),
     (100, LISTINGS),
+    (100, INSTANTS),
     (80, TOKENS),
     (80, EVENTS),
     (80, QUERIES),

@@ -13,7 +13,7 @@ use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
 use crate::run::panics::NO_PANIC;
 use crate::scenarios;
-use crate::workloads::{listings, retries, users};
+use crate::workloads::{instants, listings, retries, users};
 
 /// A deliberate fault, and how it is detected.
 #[derive(Debug)]
@@ -736,6 +736,13 @@ pub const ROWS: &[MutantSpec] = &[
         oracles: &[listings::NAME],
         ..scripted(Mutant::Inside(Inside::ListingsIgnoreLocks), "KEYS, DBSIZE and SCAN ignore locks", |plan| {
             play(plan, "listings_include_the_transactions_that_a_client_has_seen");
+        })
+    },
+    MutantSpec {
+        within: 3,
+        oracles: &[instants::NAME],
+        ..scripted(Mutant::Inside(Inside::ViewsUnchecked), "listings and queries do not check their views", |plan| {
+            play(plan, "listings_and_queries_show_one_instant");
         })
     },
     // In about half of the seeds, the commit that follows survives all blackouts.

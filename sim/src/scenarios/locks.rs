@@ -138,6 +138,22 @@ pub async fn requests_that_share_a_transaction_keep_their_users(s: Stage) -> Sce
     expect(runs == Some(CLIENTS * TURNS), format!("the script has run {runs:?} times"))
 }
 
+/// The clients of `workloads/instants.rs` check their own replies: with one shard, with four, and while the disks are
+/// slow.
+pub async fn listings_and_queries_show_one_instant(s: Stage) -> ScenarioResult {
+    let count = || s.run.seen.lock().counts().get(coverage::INSTANTS).copied().unwrap_or(0);
+    for (shards, sync_us, checks) in [(1, 2000, 50), (4, 2000, 300), (4, 30_000, 100)] {
+        reshard(&s, TENANT, shards).await?;
+        s.run.machines().iter().for_each(|machine| machine.sync_us.store(sync_us, Relaxed));
+
+        for _ in 0..checks {
+            let before = count();
+            s.until("a client has checked an instant", || count() > before).await?;
+        }
+    }
+    Ok(())
+}
+
 /// The clients of `workloads/listings.rs` check their own replies. Slow disks keep the locks of the other shards for
 /// longer.
 pub async fn listings_include_the_transactions_that_a_client_has_seen(s: Stage) -> ScenarioResult {

@@ -299,6 +299,10 @@ pub const ALL: &[Scenario] = &[
         plan.use_tenant();
         plan.listers = 2;
     }),
+    scenario!(locks::listings_and_queries_show_one_instant, |plan| {
+        plan.use_tenant();
+        (plan.auditors, plan.searchers) = (2, 1);
+    }),
     scenario!(locks::requests_that_share_a_transaction_keep_their_users, |plan| plan.has_tenant = true),
     scenario!(upgrades::shards_use_new_locks_only_after_the_last_upgrade, |plan| {
         (plan.has_tenant, plan.has_shards, plan.clients, plan.tuning.known_level) = (true, true, 4, level::SHARDS);

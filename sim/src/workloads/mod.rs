@@ -5,6 +5,7 @@ pub mod caller;
 pub mod client;
 pub mod event_streams;
 pub mod eviction;
+pub mod instants;
 pub mod listings;
 pub mod messages;
 pub mod operations;

@@ -173,7 +173,7 @@ impl Searcher {
         self.check_query(began, query, form, &reply, &text)
     }
 
-    /// The query and the read have different instants, but both come after the transaction was sent.
+    /// Both the query and the read come after the transaction was sent. `instants.rs` checks that they agree.
     async fn query_in_transaction(&mut self, query: &Query, form: Form) -> Result<(), String> {
         let request = commands::of_query(query, form);
         let text = format!("{} in a transaction", request.join(" "));
