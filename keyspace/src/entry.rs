@@ -32,6 +32,7 @@ use crate::state::link::LinkStep;
 use crate::state::subscribers::SubscriberReport;
 use crate::state::users::UserChange;
 use crate::steps::STEP;
+use crate::watches::WATCH;
 
 /// The version at feature level 0.
 const VERSION: u8 = 1;
@@ -62,7 +63,7 @@ pub enum UnitKind {
     Transaction,
 }
 
-/// A watched key and its revision at the time of WATCH (0: missing).
+/// A watched key and its revision at the time of WATCH. That of a missing key names its [mark](crate::watches).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
     /// Its database.
@@ -246,7 +247,7 @@ pub struct Origin {
 impl Origin {
     /// Whether a unit can have an origin: clients have caused it, and it does not wait.
     pub fn fits(unit: &[u8]) -> bool {
-        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS | LINK | STEP | SITE)))
+        matches!(unit.first(), Some(&(BATCH | TRANSACTION | SETTING | PANIC | USERS | LINK | STEP | SITE | WATCH)))
     }
 
     /// The bytes that go before such a unit.

@@ -11,6 +11,7 @@ use crate::event_streams::EventStep;
 use crate::state::link::LinkStep;
 use crate::state::shards::locks::ShardLock;
 use crate::steps::Step;
+use crate::watches::WatchStep;
 
 /// A command and its database.
 pub type CommandFacts = (u16, Vec<Vec<u8>>);
@@ -68,7 +69,7 @@ pub enum UnitFacts {
     Users(Vec<Vec<u8>>, bool),
     /// A step of a link or of a site, with the size of its commands or its page.
     Link(&'static str, usize),
-    /// A step of a move, or of a transaction across shards, in words.
+    /// A step of a move, of a transaction across shards, or of WATCH, in words.
     Step(String),
     /// A PING for the change log.
     Ping,
@@ -140,6 +141,8 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
         Unit::Suspend { owner, suspended, .. } => Ok(UnitFacts::Suspend(owner, suspended)),
         Unit::Acknowledge { owner, revision } => Ok(UnitFacts::Acknowledge(owner, revision)),
         Unit::Subscribers(report) => Ok(UnitFacts::Subscribers(report.member, report.counts.len())),
+        Unit::Watch(WatchStep::Mark(keys)) => Ok(UnitFacts::Step(format!("watch {} missing keys", keys.len()))),
+        Unit::Watch(WatchStep::Release(marks)) => Ok(UnitFacts::Step(format!("unwatch {} missing keys", marks.len()))),
         Unit::Script(source) => Ok(UnitFacts::Script(source.to_vec())),
         Unit::Expire(list) => read_keys(list).map(UnitFacts::Expire),
         Unit::Evict(_, list) => read_keys(list).map(UnitFacts::Evict),

@@ -58,6 +58,7 @@ pub use self::indexed_prefixes::IndexedPrefixes;
 // `Claim` and this path of `Parcel` belong to earlier releases.
 pub use self::shards::claims::{SlotClaim, SlotClaim as Claim};
 pub use self::shards::departures::Departures;
+pub use self::units::discarded_by_shard;
 use crate::base::level::{self, Level};
 use crate::item::Item;
 use crate::state::blocking::waiters::CallOwner;

@@ -55,6 +55,7 @@ mod state;
 pub mod steps;
 pub mod trie;
 mod types;
+pub mod watches;
 pub mod work;
 
 pub use base::admission::{Admission, USERS_CHANGED};
@@ -86,7 +87,7 @@ pub use entry::{
 };
 pub use keyspace::{
     Applied, ApplyOptions, DefragCursor, Departures, EvictionSample, Evictor, Excess, FlashUsage, IndexChanges,
-    Keyspace, MIN_FLASH_BUDGET, SlotClaim, SweepBatch, SweepGoal, SweepPlan, Sweeper,
+    Keyspace, MIN_FLASH_BUDGET, SlotClaim, SweepBatch, SweepGoal, SweepPlan, Sweeper, discarded_by_shard,
 };
 // The name in earlier releases. `compat.rs` lies in a lower layer than this type.
 pub use keyspace::SlotClaim as Claim;

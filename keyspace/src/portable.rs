@@ -10,17 +10,18 @@ use crate::rdb::{Dump, Encodings, Sink};
 /// A key with its state at one moment.
 pub struct Portable {
     item: Item,
+    revision: u64,
     now_ms: u64,
 }
 
 impl Portable {
-    pub(crate) fn new(item: Item, now_ms: u64) -> Self {
-        Self { item, now_ms }
+    pub(crate) fn new(item: Item, revision: u64, now_ms: u64) -> Self {
+        Self { item, revision, now_ms }
     }
 
     /// Its revision. A transaction that watches it fails after any change, also of the consumer groups of a stream.
     pub fn revision(&self) -> u64 {
-        self.item.revision()
+        self.revision
     }
 
     /// Its remaining TTL at that moment; `None` if it never expires.

@@ -38,17 +38,22 @@ impl Unmet {
 }
 
 impl View {
-    /// The revision of a key for WATCH; 0 if it does not exist.
+    /// The revision of a key for WATCH; 0 if it does not exist, and so needs a [mark](crate::watches).
     pub fn revision_of(&self, moment: &Moment, db: u16, key: &[u8]) -> u64 {
-        self.peek(moment, db, key).map_or(0, |item| self.watched_revision(item))
+        self.peek(moment, db, key).map_or(0, |item| self.watched_revision(db, item))
     }
 
-    fn watched_revision(&self, item: &Item) -> u64 {
+    /// The revision of the last change to a key, or of the arrival of its database if that was later.
+    pub(crate) fn changed_at(&self, db: u16, item: &Item) -> u64 {
+        item.revision().max(self.replaced_at(db))
+    }
+
+    fn watched_revision(&self, db: u16, item: &Item) -> u64 {
         // The type is known without loading the value from flash.
         let ignores_groups = self.level() >= level::NEWER_OPTIONS && item.type_name() == "stream";
         match ignores_groups.then(|| item.value()).and_then(Stream::from_ref) {
-            Some(stream) => stream.watched_revision(item.revision()) | WITHOUT_GROUPS,
-            None => item.revision(),
+            Some(stream) => stream.watched_revision(item.revision()).max(self.replaced_at(db)) | WITHOUT_GROUPS,
+            None => self.changed_at(db, item),
         }
     }
 
@@ -88,11 +93,12 @@ impl View {
         };
 
         let holds = match condition {
-            // MIGRATE watches the item's own revision, also for a stream.
+            // For MIGRATE every change counts, also in a stream.
             Condition::Unchanged(revision) if revision & WITHOUT_GROUPS == 0 => {
-                item.map_or(0, Item::revision) == revision
+                item.map_or(0, |item| self.changed_at(db, item)) == revision
             }
-            Condition::Unchanged(revision) => item.map_or(0, |item| self.watched_revision(item)) == revision,
+            Condition::Unchanged(revision) => item.map_or(0, |item| self.watched_revision(db, item)) == revision,
+            Condition::StillMissing(since) => item.is_none() && self.missing_since(db, key) == Some(since),
             Condition::HasRevision(revision) => item.map_or(0, |item| self.shown_revision(db, item)) == revision,
             Condition::Exists => item.is_some(),
             Condition::Equals(value) => equals(value)?,

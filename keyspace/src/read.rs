@@ -295,7 +295,8 @@ impl View {
         }
         let cx = ReadCx::at(self, moment, moment.seed, db);
         let item = cx.get(key).filter(|item| !item.as_str().is_some_and(Str::is_oversize));
-        item.inspect(|item| cx.hide_elements(item)).map(|item| Portable::new(item.clone(), cx.now_ms()))
+        item.inspect(|item| cx.hide_elements(item))
+            .map(|item| Portable::new(item.clone(), self.changed_at(db, item), cx.now_ms()))
     }
 
     /// The length of a string in bytes, or 0 for other types and missing keys. Only an estimate of a reply's size,

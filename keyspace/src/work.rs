@@ -297,7 +297,8 @@ impl KeyspaceState {
                 let incoming = self.parcel.as_ref().and_then(|parcel| parcel.records(self.dbs.len()));
                 records(incoming) + adoption.definitions.len() as u64
             }
-            Step::Found(..) | Step::Drop(_) | Step::Lock(..) | Step::Abort(_) | Step::Forget(_) => 0,
+            Step::Drop(_) => 5 * self.watch_marks() as u64,
+            Step::Found(..) | Step::Lock(..) | Step::Abort(_) | Step::Forget(_) => 0,
         }
     }
 
@@ -377,7 +378,7 @@ impl KeyspaceState {
                     (_, Some(bytes)) => ShardLock::read(&mut Reader::new("lock", bytes))?.units()?,
                     // It may run its part as a trial.
                     (Step::TakeLock(_, lock, _), _) if entry.ceiling.is_some() && !lock.gathers => lock.units()?,
-                    (Step::TakeLock(_, lock, _), _) if self.needs_trial_of_reads(lock)? => lock.units()?,
+                    (Step::TakeLock(_, lock, _), _) if self.needs_trial_of_limits(lock)? => lock.units()?,
                     (Step::TakeLock(_, lock, _), _) if self.follows() && lock.slots.is_none() => lock.units()?,
                     _ => continue,
                 };
@@ -416,6 +417,7 @@ impl KeyspaceState {
                     self.steps_of_removals(keys.clone())?
                 }
                 Unit::Evict(_, keys) => 10 * keys.len() as u64,
+                Unit::Watch(step) => 10 * step.len() as u64,
                 Unit::Site(step) => match **step {
                     // A page can serve any of the waiting calls.
                     sites::Step::Merge { page, .. } => {

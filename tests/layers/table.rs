@@ -65,7 +65,7 @@ pub const CRATES: &[Crate] = &[
             "spec",
             "commands types::*::commands",
             "cuts documents entry event_streams export keyspace inspect panics portable preconditions read record_transfer \
-             scripts sites snapshot steps work",
+             scripts sites snapshot steps watches work",
         ],
     },
     Crate {

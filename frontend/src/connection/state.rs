@@ -12,6 +12,7 @@ use quorate_keyspace::Admission;
 use quorate_keyspace::entry::Watch;
 use quorate_keyspace::reply::Proto;
 use quorate_shard::shard::executor::Executor;
+use quorate_shard::tenant::HeldMarks;
 
 use super::memory::Part;
 use super::registry::Client;
@@ -86,6 +87,8 @@ const WATCH_BYTES: usize = 128;
 pub struct Watches {
     keys: BTreeMap<(u16, Bytes), u64>,
     bytes: usize,
+    /// The marks of the keys that were missing. They must last until EXEC has ended.
+    pub marks: HeldMarks,
 }
 
 impl Watches {
@@ -114,9 +117,9 @@ impl Watches {
         });
     }
 
-    /// Returns the keys for the log.
-    pub fn into_list(self) -> Vec<Watch> {
-        self.keys.into_iter().map(|((db, key), revision)| Watch { db, key, revision }).collect()
+    /// Returns the keys for the log, and the marks that they need.
+    pub fn into_list(self) -> (Vec<Watch>, HeldMarks) {
+        (self.keys.into_iter().map(|((db, key), revision)| Watch { db, key, revision }).collect(), self.marks)
     }
 }
 

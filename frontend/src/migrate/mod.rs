@@ -25,6 +25,7 @@ use quorate_keyspace::Admission;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
+use quorate_keyspace::watches::NEEDS_MARK;
 use quorate_raft::Stream;
 use quorate_shard::member::Descriptor;
 use quorate_shard::shard::executor::{ExecError, Executor, Unit};
@@ -209,9 +210,11 @@ impl<'a> Migration<'a> {
         Ok([out.bytes(), &replies.concat()].concat() == b"*0\r\n")
     }
 
+    /// The revisions of the accepted keys; 0 for a missing one.
     async fn revisions(&self) -> Result<Vec<u64>, CmdError> {
         let keys: Vec<(u16, Bytes)> = self.taken.iter().map(|sent| (self.db, sent.watch.key.clone())).collect();
-        self.executor.revisions(&keys).await.map_err(|error| self.kept(&error))
+        let revisions = self.executor.revisions(&keys).await.map_err(|error| self.kept(&error))?;
+        Ok(revisions.into_iter().map(|revision| if revision == NEEDS_MARK { 0 } else { revision }).collect())
     }
 
     async fn remove(&mut self) -> Result<(), CmdError> {

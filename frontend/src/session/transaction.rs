@@ -1,11 +1,11 @@
 //! MULTI, EXEC, DISCARD, WATCH, UNWATCH.
 //!
 //! A transaction is one unit and therefore part of one log entry: it is applied completely or not at all, without other
-//! commands in between. WATCH stores the revisions of keys. They are compared when the transaction is applied, so a
-//! change of the leader does not matter. The conditions of EXEC join the watched keys. A read-only transaction runs
-//! under the shared lock, without the log. Only such a transaction can have search queries (`queued_queries.rs`).
+//! commands in between. WATCH stores the revisions of keys, and has the shards mark those that are missing. Both are
+//! checked when the transaction is applied, so a change of the leader does not matter. The conditions of EXEC join the
+//! watched keys. A read-only transaction runs under the shared lock, without the log. Only such a transaction can have
+//! search queries (`queued_queries.rs`).
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use quorate_common::resp::split_array;
 use quorate_keyspace::ALL_BUCKETS;
 use quorate_keyspace::acl::Denial;
 use quorate_keyspace::args::Args;
+use quorate_keyspace::discarded_by_shard;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::{CHARGED_READS, REVISIONS, required_version};
@@ -22,7 +23,7 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Sharding, flag};
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{ExecError, Refusal, Unit};
-use quorate_shard::tenant::{ReadView, Router};
+use quorate_shard::tenant::{HeldMarks, ReadView};
 use tokio::time::Instant;
 
 use super::effort::steps_of_handler;
@@ -73,19 +74,6 @@ fn denied_since(denial: Option<Denial>) -> CmdError {
         "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no \
          longer allowed for the following reason: {reason}"
     ))
-}
-
-/// The revisions of keys, each from its shard.
-async fn revisions(router: &Router, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, ExecError> {
-    let Some(routes) = router.routes() else { return router.primary().revisions(keys).await };
-    let (owners, mut found): (Vec<_>, _) =
-        (keys.iter().map(|(_, key)| routes.owner(routes.slot_of(key))).collect(), vec![0; keys.len()]);
-    for group in BTreeSet::from_iter(&owners).into_iter().filter_map(|id| routes.group(*id)) {
-        let places: Vec<usize> = (0..keys.len()).filter(|at| owners[*at] == group.group().id()).collect();
-        let own: Vec<_> = places.iter().map(|at| keys[*at].clone()).collect();
-        places.into_iter().zip(group.revisions(&own).await?).for_each(|(at, revision)| found[at] = revision);
-    }
-    Ok(found)
 }
 
 impl Session {
@@ -142,14 +130,18 @@ impl Session {
             return Err(CmdError::fixed("ERR WATCH inside MULTI is not allowed"));
         }
         let db = self.state.db;
+        let mode = self.read_mode();
         let mut found = Vec::new();
+        let mut marks = HeldMarks::default();
         for keys in keys.chunks(WATCH_KEYS) {
             let fresh = keys.iter().filter(|key| !self.state.watches.contains(db, key));
             // Copy the keys, because slices would keep the whole request in memory.
             let fresh: Vec<(u16, Bytes)> = fresh.map(|key| (db, Bytes::copy_from_slice(key))).collect();
             let revisions = if self.shared.is_loaded() && !fresh.is_empty() {
                 let notices = self.may_notify(Take::All);
-                self.socket.meanwhile(notices, revisions(self.shared.groups(), &fresh)).await?
+                // Boxed, to keep the future of every session small.
+                let watching = Box::pin(self.shared.groups().watch(&fresh, mode, &mut marks));
+                self.socket.meanwhile(notices, watching).await?
             } else {
                 vec![UNKNOWN_REVISION; fresh.len()]
             };
@@ -158,6 +150,7 @@ impl Session {
         for ((db, key), revision) in found {
             self.state.watches.add(db, key, revision);
         }
+        self.state.watches.marks.append(marks);
         self.out.ok();
         Ok(())
     }
@@ -167,7 +160,7 @@ impl Session {
         let Some(multi) = self.state.multi.take() else {
             return Err(CmdError::fixed("ERR EXEC without MULTI"));
         };
-        let mut watches = std::mem::take(&mut self.state.watches).into_list();
+        let (mut watches, _marks) = std::mem::take(&mut self.state.watches).into_list();
         let has_conditions = permit.request.len() > 1;
         if has_conditions {
             watches.extend(self.conditions_of(permit).map_err(discarded_because)?);
@@ -370,7 +363,9 @@ impl Session {
             let calls = Vec::from_iter(permits());
             let view = Box::pin(self.view_for_listings(&calls, ALL_BUCKETS, plan.notices)).await?;
             let reply = Box::pin(self.run_cross_shard(commands, plan.watches, view.as_ref(), proto, plan.notices));
-            return Ok(vec![reply.await?]);
+            let reply = reply.await?;
+            let discarded = CmdError::of_reply(&reply).as_ref().and_then(discarded_by_shard);
+            return Ok(vec![discarded.map_or(reply, |error| error.to_reply())]);
         }
         let group = &self.route.group(&self.shared).clone();
         if needs_log {

@@ -9,6 +9,8 @@ const HAS_REVISION: u8 = 0x61;
 const EXISTS: u8 = 0x62;
 const EQUALS: u8 = 0x63;
 const DIFFERS: u8 = 0x64;
+/// This kind needs [`EXACT_WATCHES`](crate::level::EXACT_WATCHES).
+const STILL_MISSING: u8 = 0x65;
 
 const KIND_SHIFT: u32 = 56;
 /// The rest of the number: a revision, or the length of the key.
@@ -20,6 +22,8 @@ const OPERAND: u64 = (1 << KIND_SHIFT) - 1;
 pub enum Condition<'a> {
     /// WATCH would still find this revision.
     Unchanged(u64),
+    /// The key still has the mark that WATCH has left at this revision, so it has been missing ever since.
+    StillMissing(u64),
     /// OBJECT REVISION would return this number.
     HasRevision(u64),
     /// The key exists.
@@ -31,7 +35,7 @@ pub enum Condition<'a> {
 }
 
 impl<'a> Condition<'a> {
-    /// The key does not exist.
+    /// The key does not exist now, whatever has happened before.
     pub const MISSING: Self = Self::Unchanged(0);
 
     /// Returns the bytes and the number for a unit.
@@ -41,6 +45,7 @@ impl<'a> Condition<'a> {
 
         match self {
             Self::Unchanged(revision) => (key.to_vec(), revision),
+            Self::StillMissing(since) => (key.to_vec(), number(STILL_MISSING, since)),
             Self::HasRevision(revision) => (key.to_vec(), number(HAS_REVISION, revision)),
             Self::Exists => (key.to_vec(), number(EXISTS, 0)),
             Self::Equals(value) => with_value(EQUALS, value),
@@ -56,6 +61,7 @@ impl<'a> Condition<'a> {
         let key_and_value = || usize::try_from(operand).ok().and_then(|length| bytes.split_at_checked(length));
 
         match kind {
+            STILL_MISSING => (bytes, Self::StillMissing(operand)),
             HAS_REVISION => (bytes, Self::HasRevision(operand)),
             EXISTS => (bytes, Self::Exists),
             EQUALS if let Some((key, value)) = key_and_value() => (key, Self::Equals(value)),

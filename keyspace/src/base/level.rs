@@ -297,6 +297,13 @@ pub const REMOTE_CLIENTS: Level = 9;
 /// result.
 pub const LISTED_READS: Level = 9;
 
+/// From this level on, WATCH notices a missing key that has come and gone, and a database that was swapped and swapped
+/// back. A shard stores [marks](crate::watches) for that.
+pub const EXACT_WATCHES: Level = 9;
+
+/// From this level on, the lock of a transaction across shards tries its part against all limits of work and memory.
+pub(crate) const TRIED_PARTS: Level = 9;
+
 /// From this level on, a tenant can have the rules of event streams, and a shard the queues of their events.
 #[doc(hidden)]
 pub const EVENT_STREAMS: Level = 8;

@@ -82,6 +82,10 @@ pub enum Mutant {
     MinimumNotRaised,
     /// The target of a move does not get the minimums of the revisions.
     MinimumsLeftBehind,
+    /// The mark of a missing key that a client watches stays when the key is created.
+    MarkOutlivesCreation,
+    /// WATCH does not notice that a database was swapped.
+    SwapUnnoticed,
     /// An event stream takes the events of a repeated batch again.
     RepeatedBatchAccepted,
     /// The target of a move does not get the queues of event streams.

@@ -22,6 +22,7 @@ use crate::state::link::LinkStep;
 use crate::state::subscribers::{SubscriberReport, TopicKind};
 use crate::state::users::UserChange;
 use crate::steps::{Adoption, STEP, Step};
+use crate::watches::{WATCH, WatchStep};
 
 /// The error for a blocking call without its command.
 pub(crate) const NO_COMMAND: Corrupt = Corrupt::Bytes { what: "unit", why: "a blocking call without a command" };
@@ -291,6 +292,7 @@ impl<'a> Unit<'a> {
             STEP => Unit::Step(Box::new(Step::read(reader)?)),
             SITE => Unit::Site(Box::new(sites::Step::read(reader)?)),
             EVENTS => Unit::Events(Box::new(EventStep::read(reader)?)),
+            WATCH => Unit::Watch(WatchStep::read(reader)?),
             PING => reader.end().map(|()| Unit::Ping)?,
             LEVEL => {
                 let level = reader.u8()?;
@@ -377,6 +379,7 @@ pub(crate) enum Unit<'a> {
     Step(Box<Step<'a>>),
     Site(Box<sites::Step<'a>>),
     Events(Box<EventStep<'a>>),
+    Watch(WatchStep<'a>),
 }
 
 impl Unit<'_> {

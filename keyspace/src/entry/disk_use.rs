@@ -9,6 +9,7 @@ use crate::commands::lookup_full;
 use crate::event_streams::EventStep;
 use crate::spec::{Handler, flag};
 use crate::steps::Step;
+use crate::watches::WatchStep;
 
 /// What a unit means for a full disk. The last case is rejected first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,6 +35,9 @@ impl DiskUse {
             Unit::Step(step) => Self::of_step(&step)?,
             Unit::Expire(_) | Unit::Evict(..) | Unit::Notify(..) => Self::Deletion,
             Unit::Events(step) if matches!(*step, EventStep::Confirm { .. }) => Self::Deletion,
+            // A transaction that deletes keys may watch missing ones.
+            Unit::Watch(WatchStep::Mark(_)) => Self::Deletion,
+            Unit::Watch(WatchStep::Release(_)) => Self::Essential,
             // A backup of several shards locks them with a ping.
             Unit::Ping => Self::Deletion,
             // A pause delays deletions too, so clients must be able to end it.

@@ -15,6 +15,7 @@
 use bytes::Bytes;
 
 use super::Keyspace;
+use crate::base::buckets::ALL_BUCKETS;
 use crate::base::error::Corrupt;
 use crate::base::reply::ReplyBuf;
 use crate::base::time::ShardTime;
@@ -177,6 +178,11 @@ impl KeyspaceState {
             self.view.era = self.stamped.era;
             self.view.now_ms = self.stamped.ms;
             self.view.script_us = 0;
+
+            // A site and a link keep expired keys, which now exist again without a write.
+            if self.sites.is_some() || self.follows() {
+                self.end_marks_in(ALL_BUCKETS);
+            }
         }
     }
 

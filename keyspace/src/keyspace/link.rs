@@ -525,6 +525,7 @@ impl KeyspaceState {
                 swap(&mut self.due[at], &mut self.staged_due[at]);
                 view.dbs[at].moved(view.revision);
                 view.raise_minimum(db);
+                view.note_replaced_database(db);
                 if !link.follows {
                     self.keep_event_streams_in_import(db);
                 }

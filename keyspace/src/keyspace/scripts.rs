@@ -72,7 +72,7 @@ impl KeyspaceState {
         }
 
         // Loading the code counts towards the unit's work, but not towards the script's.
-        let limit = self.work_left().min(self.script_work_limit());
+        let limit = self.work_left().min(self.work_of_one_script());
         let invocation = Invocation::new(&self.view, script, args, &mut self.account.loads)?;
         if let Some(program) = invocation.program_to_cache().filter(|_| !self.stages_scripts()) {
             self.cache_script(program.sha1(), program.source(), Kept::ForNow)?;
@@ -84,7 +84,8 @@ impl KeyspaceState {
             self.show_before_script()?;
         }
         let has_own_memory = self.level >= level::MEASURED_WORK && !self.account.is_atomic;
-        let (of_unit, own) = (self.memory_left, self.settings.limit(Setting::WriteMemoryLimit) as u64);
+        let of_unit = self.memory_left;
+        let own = (self.settings.limit(Setting::WriteMemoryLimit) as u64).saturating_mul(self.account.margin());
         if has_own_memory {
             self.memory_left = own;
         }

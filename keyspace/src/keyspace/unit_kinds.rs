@@ -81,6 +81,10 @@ impl KeyspaceState {
             Unit::Expire(keys) => return self.run_expire(keys, out),
             Unit::Site(step) => return self.run_site_step(*step, out),
             Unit::Events(step) => return self.run_event_step(*step, out),
+            Unit::Watch(step) => {
+                self.run_watch_step(&step, out);
+                return Ok(());
+            }
             Unit::Step(step) => {
                 // A step of a protocol between shards, such as a cross-shard transaction or a move.
                 self.run_step(*step, sender, out)?;

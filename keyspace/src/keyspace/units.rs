@@ -56,7 +56,7 @@ pub(super) enum Abort {
 
 impl Abort {
     /// The abort that the error of a command causes. `None` for an ordinary error, which is only that command's reply.
-    fn of(error: &CmdError, args: &[&[u8]], level: Level) -> Option<Self> {
+    pub(super) fn of(error: &CmdError, args: &[&[u8]], level: Level) -> Option<Self> {
         // Below that level, reads run only on members that need their replies, so their errors must not decide
         // anything.
         let is_read =
@@ -75,12 +75,26 @@ impl Abort {
     }
 }
 
-/// The reply to a transaction that has exceeded a limit at its `nth` command, counted from 1.
-fn discarded(limit: &str, nth: usize) -> CmdError {
+const WORK_LIMIT: &str = "the work limit (script-work-limit)";
+const MEMORY_LIMIT: &str = "the memory limit of a script or of a transaction (write-memory-limit)";
+
+/// The reply to a transaction that has exceeded a limit at some place, such as "at command 3".
+fn discarded(limit: &str, place: &str) -> CmdError {
     CmdError::new(format!(
-        "EXECABORT Transaction discarded because it exceeds {limit} at command {nth}. Nothing was changed: split the \
+        "EXECABORT Transaction discarded because it exceeds {limit} {place}. Nothing was changed: split the \
          transaction or raise the limit"
     ))
+}
+
+/// The reply to an EXEC across shards, if one of them has refused its part with the error of a command that exceeds a
+/// limit of work or memory. `None` for all other errors, which are the reply themselves.
+pub fn discarded_by_shard(error: &CmdError) -> Option<CmdError> {
+    let limit = match Abort::of(error, &[], level::LEVEL)? {
+        Abort::Work => WORK_LIMIT,
+        Abort::Memory => MEMORY_LIMIT,
+        _ => return None,
+    };
+    Some(discarded(limit, "in one of its shards"))
 }
 
 impl KeyspaceState {
@@ -162,7 +176,7 @@ impl KeyspaceState {
         self.view.scripts = script_cache_before;
         self.open_account();
 
-        let commands_run = commands.len() - remaining.len();
+        let place = || format!("at command {}", commands.len() - remaining.len());
         let error = match abort {
             Abort::Long => {
                 // A replica without `ApplyOptions::show` runs the transaction only once. Invariant: the second run
@@ -173,10 +187,8 @@ impl KeyspaceState {
                 out.truncate(reply_start);
                 return self.run_transaction(commands, sender, args, out, fits);
             }
-            Abort::Work => discarded("the work limit (script-work-limit)", commands_run),
-            Abort::Memory => {
-                discarded("the memory limit of a script or of a transaction (write-memory-limit)", commands_run)
-            }
+            Abort::Work => discarded(WORK_LIMIT, &place()),
+            Abort::Memory => discarded(MEMORY_LIMIT, &place()),
             Abort::EntryBudget => {
                 self.entry_budget.has_stopped_unit = true;
                 NO_HEADROOM
@@ -232,8 +244,8 @@ impl KeyspaceState {
                 }
                 continue;
             }
-            // A transaction without a rollback, as below `MEASURED_WORK`, runs to its end. No blocking call may run in
-            // between.
+            // A transaction without a rollback runs to its end, such as the part of one across shards. No blocking call
+            // may run in between.
             if commands.transaction {
                 continue;
             }

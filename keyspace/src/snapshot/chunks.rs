@@ -24,7 +24,7 @@ pub(super) const HEADER_VERSION: u8 = 2;
 /// The number of the database in the ids of chunks with items that are no keys. No database has it.
 pub(super) const SYSTEM: u16 = u16::MAX;
 /// The slots of that database: waiting calls, scripts, the subscribers of channels and of patterns, users, the link,
-/// locks, the outbox, and the parts that a site holds back.
+/// locks, the outbox, the parts that a site holds back, and the marks of WATCH.
 pub(super) const WAITING: u16 = 0;
 pub(super) const SCRIPTS: u16 = 1;
 pub(super) const CHANNELS: u16 = 2;
@@ -34,6 +34,7 @@ pub(super) const LINK: u16 = 5;
 pub(super) const LOCKS: u16 = 6;
 pub(super) const OUTBOX: u16 = 7;
 pub(super) const HELD: u16 = 8;
+pub(super) const MARKS: u16 = 9;
 
 /// What a chunk holds.
 enum Content<'a> {
@@ -109,7 +110,7 @@ impl View {
         [(WAITING, waiting), (SCRIPTS, scripts), (CHANNELS, channels), (PATTERNS, patterns), (USERS, user_items)]
             .into_iter()
             .chain([(LINK, &self.link_items), (LOCKS, &self.lock_items), (OUTBOX, &self.outbox_items)])
-            .chain([(HELD, &self.held.items)])
+            .chain([(HELD, &self.held.items), (MARKS, &self.watch_marks.items)])
     }
 
     /// The chunks in ascending order of their ids, each with the revision of its last change. Within the same history,

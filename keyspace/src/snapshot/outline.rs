@@ -7,6 +7,7 @@ use crate::base::wire::{self, Reader};
 use crate::state::db::{Slot, Slots};
 use crate::state::events::rules::EventCounts;
 use crate::state::view::View;
+use crate::state::watch_marks::WatchMarks;
 
 impl View {
     /// The outline. It is of no use for reads or checkpoints.
@@ -39,7 +40,12 @@ impl View {
 
     /// Encodes the outline for a member that has the one of the revision `since`.
     pub fn encode_outline(&self, since: u64) -> Vec<u8> {
-        let (mut out, mut sent) = (Vec::new(), self.without_keys());
+        self.encode_outline_with(WatchMarks::default(), since)
+    }
+
+    /// Like [`View::encode_outline`], with the marks that the target of a move needs.
+    pub(crate) fn encode_outline_with(&self, watch_marks: WatchMarks, since: u64) -> Vec<u8> {
+        let (mut out, mut sent) = (Vec::new(), Self { watch_marks, ..self.without_keys() });
         for slot in [&mut sent.scripts, &mut sent.user_items] {
             let is_known = !slot.is_empty() && slot.changed_at() <= since && since > 0;
             out.push(is_known.into());

@@ -8,7 +8,9 @@ use std::sync::{Mutex, PoisonError};
 use triomphe::Arc;
 
 use super::block_descriptors::{self, Claimer};
-use super::chunks::{CHANNELS, HEADER_VERSION, HELD, LINK, LOCKS, OUTBOX, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
+use super::chunks::{
+    CHANNELS, HEADER_VERSION, HELD, LINK, LOCKS, MARKS, OUTBOX, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING,
+};
 use super::sections::Expected;
 use crate::base::buckets::BUCKET_SLOTS;
 use crate::base::colocation::Colocation;
@@ -303,6 +305,7 @@ impl Restore {
             LINK => self.view.link_items = items,
             LOCKS => self.view.lock_items = items,
             OUTBOX => self.view.outbox_items = items,
+            MARKS => self.view.watch_marks.items = items,
             HELD => self.view.held = HeldParts::of(items)?,
             _ => self.view.scripts = items,
         }
@@ -336,6 +339,9 @@ impl Restore {
         }
         if self.view.held.items.len() as u64 != self.expected.held_parts {
             return Err(Corrupt::Bytes { what: "snapshot", why: "held parts are missing or too many" });
+        }
+        if self.view.watch_marks() as u64 != self.expected.watch_marks {
+            return Err(Corrupt::Bytes { what: "snapshot", why: "marks of watched keys are missing or too many" });
         }
         if self.view.events.len() != self.expected.event_items {
             return Err(Corrupt::Bytes { what: "snapshot", why: "queues of event streams are missing or too many" });
@@ -396,7 +402,10 @@ impl Decoder {
     fn read(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
             SYSTEM => {
-                matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS | OUTBOX | HELD)
+                matches!(
+                    address.slot,
+                    WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS | OUTBOX | HELD | MARKS
+                )
             }
             db => self.counts.contains(db),
         };

@@ -26,6 +26,7 @@ const OUTBOX: u8 = 0x7c;
 const SITE_GAPS: u8 = 0x7a;
 const HELD_PARTS: u8 = 0x79;
 const EVENT_ITEMS: u8 = 0x77;
+const WATCH_MARKS: u8 = 0x76;
 
 /// The sections in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +36,7 @@ enum Section {
     Tallies,
     Minimums,
     EventItems,
+    WatchMarks,
     Sites,
     SiteGaps,
     HeldParts,
@@ -56,6 +58,7 @@ impl Section {
             Tallies::TAG => (Self::Tallies, level::SHARED_TRANSACTIONS),
             Minimums::TAG => (Self::Minimums, level::REVISIONS),
             EVENT_ITEMS => (Self::EventItems, level::EVENT_STREAMS),
+            WATCH_MARKS => (Self::WatchMarks, level::EXACT_WATCHES),
             LAYOUT.. => (Self::Layout, level::SHARDS),
             _ => return None,
         };
@@ -73,6 +76,7 @@ pub(super) struct Expected {
     pub(super) outbox_items: u64,
     pub(super) held_parts: u64,
     pub(super) event_items: u64,
+    pub(super) watch_marks: u64,
 }
 
 impl Expected {
@@ -103,6 +107,10 @@ impl View {
         if self.events.len() > 0 {
             sections.push(EVENT_ITEMS);
             wire::put_u64(&mut sections, self.events.len());
+        }
+        if self.watch_marks() > 0 {
+            sections.push(WATCH_MARKS);
+            wire::put_len(&mut sections, self.watch_marks());
         }
         if let Some(sites) = &self.sites {
             sections.push(SITES);
@@ -160,6 +168,10 @@ impl View {
                 Section::EventItems => {
                     reader.u8()?;
                     expected.event_items = reader.u64()?;
+                }
+                Section::WatchMarks => {
+                    reader.u8()?;
+                    expected.watch_marks = reader.u64()?;
                 }
                 Section::Sites => {
                     reader.u8()?;

@@ -26,6 +26,7 @@ use crate::state::flash::block::Stub;
 use crate::state::keys::{Key, Keys};
 use crate::state::rollback::former_keys::FormerKeys;
 use crate::state::rollback::tally::Change;
+use crate::state::watch_marks::{MarkName, MarksOfDatabase};
 use crate::trie::{FreeInSteps, Keyed, Trie, make_mut};
 
 const WIDTH: usize = 128;
@@ -39,6 +40,11 @@ pub(crate) struct Place<'a> {
 }
 
 impl Place<'_> {
+    /// The name of the key's mark in a database.
+    pub(crate) fn mark_name(self, db: u16) -> MarkName {
+        MarkName::new(db, self.slot, self.hash)
+    }
+
     /// This place, if `key` is the very slice that it was computed for.
     #[inline]
     pub(crate) fn of_same<'k>(self, key: &'k [u8]) -> Option<Place<'k>> {
@@ -500,6 +506,8 @@ pub(crate) struct Database<'a> {
     pub(crate) frequency: Option<Frequency>,
     /// Set if search indexes cover the database.
     pub(crate) dirty_keys: Option<&'a mut DirtyKeys>,
+    /// Set if clients may watch missing keys.
+    pub(crate) marks: Option<MarksOfDatabase<'a>>,
 }
 
 /// The record of a key's use after a write. The entry's own random numbers are not drawn, because results depend on
@@ -511,7 +519,7 @@ fn written(frequency: Frequency, item: &Item, revision: u64) -> Access {
 impl<'a> Database<'a> {
     /// A database whose changes nothing else follows.
     pub(crate) fn plain(slots: &'a mut Slots, due: &'a mut Expiries) -> Self {
-        Self { slots, due, former: None, frequency: None, dirty_keys: None }
+        Self { slots, due, former: None, frequency: None, dirty_keys: None, marks: None }
     }
 
     /// Updates the index, the totals, the dirty set and the tally of the rollback point after a key has changed.
@@ -527,6 +535,16 @@ impl<'a> Database<'a> {
         self.slots.recount(place.slot, before.totals, after.totals);
         if before.due != after.due {
             self.reindex(place, before, after);
+        }
+    }
+
+    /// Ends the mark of a key that a write may have brought into existence: it is new, or it may have expired.
+    #[inline(always)]
+    fn end_mark(&mut self, place: Place<'_>, revision: u64, is_new: bool, before: Counted) {
+        if let Some(marks) = &mut self.marks
+            && (is_new || before.due != NEVER)
+        {
+            marks.end(place.slot, place.hash, revision);
         }
     }
 
@@ -588,6 +606,7 @@ impl<'a> Database<'a> {
         if added {
             self.slots.counted(place.slot, 1);
         }
+        self.end_mark(place, revision, added, before);
         self.recount(place, before, after);
         replaced
     }
@@ -608,6 +627,7 @@ impl<'a> Database<'a> {
             after = Counted::of(item);
             result
         });
+        self.end_mark(place, revision, false, before);
         self.recount(place, before, after);
         result
     }

@@ -56,11 +56,15 @@ impl<'a> Key<'a> {
         }
     }
 
-    pub(crate) fn has_ttl(self) -> bool {
+    pub(crate) fn expire_at(self) -> Option<u64> {
         match self {
-            Self::Resident(item) => item.expire_at().is_some(),
-            Self::Stub(stub) => stub.facts().expire_at().is_some(),
+            Self::Resident(item) => item.expire_at(),
+            Self::Stub(stub) => stub.facts().expire_at(),
         }
+    }
+
+    pub(crate) fn has_ttl(self) -> bool {
+        self.expire_at().is_some()
     }
 }
 

@@ -24,6 +24,7 @@ use crate::state::shards::outbox::{self, OutboxIndex};
 use crate::state::shards::parcel::Parcel;
 use crate::state::sites::touches::{Touch, Touched, Touches};
 use crate::state::view::{ShowView, View};
+use crate::state::watch_marks::MarksOfDatabase;
 use crate::types::value::ValueRef;
 
 /// The replicated state, and what is derived from it.
@@ -185,8 +186,13 @@ impl KeyspaceState {
 
     /// The work that the current command may still spend on scripts and libraries.
     pub(crate) fn work_left(&self) -> u64 {
-        let scripts = if self.account.is_atomic { TRANSACTION_SCRIPTS } else { 1 };
-        (scripts * self.script_work_limit()).saturating_sub(self.unit_work() - self.account.earlier_work)
+        let scripts = if self.account.is_atomic || self.account.was_tried { TRANSACTION_SCRIPTS } else { 1 };
+        (scripts * self.work_of_one_script()).saturating_sub(self.unit_work() - self.account.earlier_work)
+    }
+
+    /// The most work that one script of the current unit may do.
+    pub(crate) fn work_of_one_script(&self) -> u64 {
+        self.script_work_limit() * self.account.margin()
     }
 
     /// Removes a key that has expired. Returns whether it existed.
@@ -251,6 +257,9 @@ impl KeyspaceState {
         let slots = &mut self.view.dbs[usize::from(db)];
         let former = self.rollback.as_mut().map(|point| point.keys(db, slots));
         let dirty_keys = (self.dirty_keys.is_watching() && db == 0).then_some(&mut self.dirty_keys);
-        Database { slots, due: &mut self.due[usize::from(db)], former, frequency, dirty_keys }
+        let has_marks = !self.view.watch_marks.items.is_empty();
+        let marks =
+            has_marks.then_some(MarksOfDatabase { marks: &mut self.view.watch_marks, hasher: &self.view.hasher, db });
+        Database { slots, due: &mut self.due[usize::from(db)], former, frequency, dirty_keys, marks }
     }
 }

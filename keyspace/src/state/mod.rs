@@ -25,3 +25,5 @@ pub(crate) mod subscribers;
 pub(crate) mod users;
 pub(crate) mod uses;
 pub(crate) mod view;
+pub(crate) mod watch_marks;
+mod watching;

@@ -1,6 +1,6 @@
 //! The revisions of keys as clients see them. [`Minimums`](super::minimums::Minimums) has the promise.
 
-use crate::base::buckets::bucket_of;
+use crate::base::buckets::{ALL_BUCKETS, bucket_of};
 use crate::base::level;
 use crate::base::mutant;
 use crate::item::Item;
@@ -65,6 +65,7 @@ impl View {
 
         self.raise_minimums();
         self.raise_minimums_of_released_keys();
+        self.end_marks_in(ALL_BUCKETS);
         self.announce_lost_history();
 
         // A backup may have been taken during CLIENT PAUSE, which concerns only the clients of that time.

@@ -26,6 +26,7 @@ use crate::state::shards::tallies::Tallies;
 use crate::state::sites::held::HeldParts;
 use crate::state::sites::peers::{ShadowState, Sites};
 use crate::state::users::StoredUsers;
+use crate::state::watch_marks::WatchMarks;
 use crate::types::value::ValueRef;
 
 /// The whole keyspace at one moment. A clone costs a few pointers and never changes. The live keyspace dereferences to
@@ -82,6 +83,7 @@ pub struct View {
     pub(crate) level: Level,
     pub(crate) revision: u64,
     pub(crate) minimums: Minimums,
+    pub(crate) watch_marks: WatchMarks,
     /// While a transaction runs on copies of other shards' keys: the revision before it. Not part of the state.
     pub(crate) has_copies_since: Option<u64>,
     pub(crate) now_ms: u64,
@@ -134,6 +136,7 @@ impl View {
             level: 0,
             revision: 0,
             minimums: Minimums::default(),
+            watch_marks: WatchMarks::default(),
             has_copies_since: None,
             now_ms: 0,
             era: 0,

@@ -7,6 +7,7 @@
 //! | `init` | gives a new shard its seed, level, settings and users |
 //! | `router` | maps keys to shards |
 //! | `cross_shard` | transactions and reads on several shards, and changes of the metadata |
+//! | `watches` | serves WATCH, and releases the marks of missing keys |
 //! | `search` | runs a search query on all shards |
 //! | `moves` | gets the buckets of a move to their new shard |
 //! | `record_transfer` | merges the changes of all shards into the change log |
@@ -43,6 +44,7 @@ mod sites;
 pub(crate) mod subscribers;
 mod users;
 mod warnings;
+mod watches;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +71,7 @@ use self::router::OpenGroups;
 pub use self::router::{Retries, Router, Routes};
 pub use self::search::SearchResult;
 pub use self::users::NewUsers;
+pub use self::watches::HeldMarks;
 use crate::attachments::Attachments;
 use crate::catalog::{Sharding, TenantRecord};
 use crate::shard::Shard;

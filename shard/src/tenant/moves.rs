@@ -56,9 +56,10 @@ pub(super) async fn hand_over_buckets(router: Router, shard: Arc<Executor>) {
 /// Asks the target of the move with this number to adopt the buckets that `source` has released. Returns whether it
 /// has.
 async fn propose_adoption(router: &Router, source: &Executor, number: u64, target: GroupId) -> bool {
-    let outline = source.engine().with(View::outline);
+    // An outline would lack the marks of WATCH. The view is dropped at once, so it keeps no keys in memory.
     let mut metadata = Vec::new();
-    let adoption = outline.adoption(source.group().id(), &mut metadata).filter(|adoption| adoption.number == number);
+    let adoption = source.engine().with(View::clone).adoption(source.group().id(), &mut metadata);
+    let adoption = adoption.filter(|adoption| adoption.number == number);
     let (Some(adoption), Some(target)) = (adoption, router.group(target)) else { return false };
 
     // Clients wait for this step. Repeating it does no harm, so it does without an epoch: opening one in a new shard

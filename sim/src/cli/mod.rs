@@ -60,7 +60,7 @@ struct Options {
     /// Skip the seeds without a search index
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_search: bool,
-    /// Skip the seeds whose clients take no fencing tokens
+    /// Skip the seeds whose clients neither take fencing tokens nor check WATCH
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_revisions: bool,
     /// Skip the seeds without event streams
@@ -122,7 +122,7 @@ impl Options {
             && (!self.only_headroom || plan.has_little_headroom)
             && (!self.only_apply_threads || plan.has_apply_threads)
             && (!self.only_search || plan.searchers > 0)
-            && (!self.only_revisions || plan.fencers > 0)
+            && (!self.only_revisions || plan.fencers + plan.watchers > 0)
             && (!self.only_events || plan.recorders > 0)
             && (!self.only_witnesses || plan.has_witnesses())
             && (!self.only_roles || plan.has_roles())

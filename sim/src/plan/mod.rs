@@ -164,6 +164,8 @@ pub struct Plan {
     pub auditors: usize,
     /// Number of further clients, which take fencing tokens in two databases of their own.
     pub fencers: usize,
+    /// Number of further clients, which watch keys that come and go in two databases of their own.
+    pub watchers: usize,
     /// Number of further clients, which each have an event stream in a database of their own.
     pub recorders: usize,
     /// The clients work on the tenant [`TENANT`], and the oracles watch its state. Otherwise both use `default`.
@@ -296,6 +298,7 @@ impl Plan {
             + self.searchers
             + self.auditors
             + self.fencers
+            + self.watchers
             + self.recorders
             + fillers
     }
@@ -399,6 +402,12 @@ impl Plan {
     pub fn use_fencers(&mut self) {
         self.fencers = 2;
         self.databases = self.databases.max(3);
+    }
+
+    /// Adds clients that check WATCH. They swap the databases 3 and 4.
+    pub fn use_watchers(&mut self) {
+        self.watchers = 2;
+        self.databases = self.databases.max(5);
     }
 
     /// Adds clients that check event streams.
@@ -631,6 +640,10 @@ impl Plan {
         if can_fence && Chance::new(seed.rotate_left(33)).one_in(3) {
             plan.use_fencers();
         }
+        let can_watch = can_fence && plan.tuning.known_level >= level::EXACT_WATCHES;
+        if can_watch && Chance::new(seed.rotate_left(39)).one_in(2) {
+            plan.use_watchers();
+        }
         if can_fence && Chance::new(seed.rotate_left(27)).one_in(2) {
             plan.use_recorders();
         }
@@ -708,6 +721,7 @@ impl Plan {
             searchers: 0,
             auditors: 0,
             fencers: 0,
+            watchers: 0,
             recorders: 0,
             has_tenant: false,
             has_shards: false,

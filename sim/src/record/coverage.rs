@@ -43,6 +43,7 @@ pub const LONG_PIPELINES: &str = "pipelines for several shards";
 pub const LISTINGS: &str = "listings after a transaction across shards";
 pub const INSTANTS: &str = "listings and queries that were checked for one instant";
 pub const TOKENS: &str = "fencing tokens";
+pub const WATCHES: &str = "watched keys that ended as they began";
 pub const EVENTS: &str = "entries of event streams";
 pub const QUERIES: &str = "queries";
 pub const QUEUED_QUERIES: &str = "queries in transactions";
@@ -78,6 +79,7 @@ const CHIEF: &[(u64, &str)] = &[
     (100, LISTINGS),
     (100, INSTANTS),
     (80, TOKENS),
+    (80, WATCHES),
     (80, EVENTS),
     (80, QUERIES),
     (100, QUEUED_QUERIES),

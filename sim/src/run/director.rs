@@ -23,7 +23,9 @@ use crate::workloads::caller::Caller;
 use crate::workloads::client::{self, Client};
 use crate::workloads::messages::{self, Messenger};
 use crate::workloads::queues::{self, Worker};
-use crate::workloads::{event_streams, eviction, instants, listings, retries, revisions, search, tenant, users};
+use crate::workloads::{
+    event_streams, eviction, instants, listings, retries, revisions, search, tenant, users, watches,
+};
 use crate::world::context::Context;
 use crate::world::process;
 use crate::world::run::Run;
@@ -129,6 +131,8 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
             node.spawn(event_streams::work(Caller::new(number, run.clone()), number - fencers - 1))
         } else if number <= fencers + run.plan.recorders + run.plan.auditors {
             node.spawn(instants::work(Caller::new(number, run.clone())))
+        } else if number <= fencers + run.plan.recorders + run.plan.auditors + run.plan.watchers {
+            node.spawn(watches::work(Caller::new(number, run.clone())))
         } else {
             node.spawn(eviction::work(Caller::new(number, run.clone())))
         });

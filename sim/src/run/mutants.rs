@@ -13,7 +13,7 @@ use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
 use crate::run::panics::NO_PANIC;
 use crate::scenarios;
-use crate::workloads::{instants, listings, retries, users};
+use crate::workloads::{instants, listings, retries, users, watches};
 
 /// A deliberate fault, and how it is detected.
 #[derive(Debug)]
@@ -66,6 +66,16 @@ const fn of_revisions(mutant: InKeyspace, words: &'static str) -> MutantSpec {
         plan.use_fencers();
     };
     MutantSpec { within: 5, oracles: &[revisions::NAME], ..scripted(Mutant::InKeyspace(mutant), words, needs) }
+}
+
+/// A fault that lets a transaction run after a change of its watched key.
+const fn of_watches(mutant: InKeyspace, words: &'static str) -> MutantSpec {
+    let needs = |plan: &mut Plan| {
+        with_shards(plan);
+        plan.tuning.follower_mode = "proxy";
+        plan.use_watchers();
+    };
+    MutantSpec { within: 5, oracles: &[watches::NAME], ..scripted(Mutant::InKeyspace(mutant), words, needs) }
 }
 
 /// A fault that loses, repeats or invents an entry of an event stream.
@@ -786,6 +796,8 @@ pub const ROWS: &[MutantSpec] = &[
     },
     of_revisions(InKeyspace::MinimumNotRaised, "the keys of a swapped database show their old revisions"),
     of_revisions(InKeyspace::MinimumsLeftBehind, "the minimums of the revisions do not move with their buckets"),
+    of_watches(InKeyspace::MarkOutlivesCreation, "WATCH misses a key that is created and deleted again"),
+    of_watches(InKeyspace::SwapUnnoticed, "WATCH misses that databases are swapped twice"),
     of_events(InKeyspace::RepeatedBatchAccepted, "an event stream takes a repeated batch again"),
     of_events(InKeyspace::QueueLeftBehind, "the events that wait do not move with their buckets"),
     of_events(InKeyspace::RolledBackEventKept, "a change that is rolled back keeps its event"),

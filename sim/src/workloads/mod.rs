@@ -19,3 +19,4 @@ pub mod sites;
 pub mod source;
 pub mod tenant;
 pub mod users;
+pub mod watches;

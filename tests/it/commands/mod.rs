@@ -13,3 +13,4 @@ mod revisions;
 mod scripts;
 mod tracking;
 mod valkey;
+mod watches;

@@ -5,6 +5,7 @@ mod commands_and_moves;
 mod cross_slot_calls;
 mod helpers;
 mod large_copies;
+mod limits;
 mod listings;
 mod masters;
 mod pipelines;

@@ -160,11 +160,10 @@ impl Generator {
         steps
     }
 
-    /// Watches an existing key. A key that is created and removed after a WATCH of a missing key is a known difference,
-    /// covered in lines/transaction.txt.
+    /// Watches a key, which may be missing.
     fn watch(&mut self) -> Step {
         let key = rules::KEYS.choose(&mut self.random).expect("keys");
-        [format!("SETNX {key} watched"), format!("WATCH {key}")].map(|line| Call::line(&line, Compare::Exact)).to_vec()
+        vec![Call::line(&format!("WATCH {key}"), Compare::Exact)]
     }
 
     /// A script that runs some of these callables.

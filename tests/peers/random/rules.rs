@@ -71,8 +71,6 @@ pub fn is_random(name: &str, words: &[String]) -> bool {
 pub fn differs_after(earlier: &BTreeSet<String>, name: &str, words: &[Vec<u8>]) -> bool {
     let has = |option: &[u8]| words.iter().any(|word| word.eq_ignore_ascii_case(option));
     match name {
-        // Swapping twice restores the watched value, which is a change only in Redis.
-        "swapdb" => earlier.contains("watch"),
         // Redis keeps a node for the sake of a deleted entry in it.
         "xadd" | "xtrim" => earlier.contains("xdel") && has(b"MINID") && has(b"~"),
         _ => false,

@@ -19,6 +19,7 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::LinkStep;
 use crate::state::shards::locks::ShardLock;
 use crate::steps::Step;
+use crate::watches::WatchStep;
 
 /// Whether a command looks at the values of its keys.
 pub(super) fn uses_values(meta: &Meta) -> bool {
@@ -121,6 +122,9 @@ impl KeyspaceState {
                 }
                 _ => {}
             },
+            Unit::Watch(WatchStep::Mark(keys)) => {
+                keys.iter().for_each(|(db, key)| self.look_at_key(*db, key, |item| item.type_name() == "stream"));
+            }
             Unit::Site(step) => {
                 if let sites::Step::Merge { page, .. } = *step
                     && let Ok(page) = self.open_page(page, u64::MAX)

@@ -93,11 +93,15 @@ impl KeyspaceState {
         self.adopt_shadows(&source, adoption.buckets, shadows);
 
         // The primary shard always has the present definitions.
-        let has_other_purpose = source.sites.is_some() || source.minimums.cover_any(adoption.buckets);
-        if self.layout.is_home || !was_vacant && has_other_purpose {
-            return Ok(());
+        let has_other_purpose =
+            source.sites.is_some() || source.minimums.cover_any(adoption.buckets) || source.watch_marks() > 0;
+        if !self.layout.is_home && (was_vacant || !has_other_purpose) {
+            self.adopt_definitions(&source)?;
         }
-        self.adopt_definitions(&source)
+
+        // The marks need the feature level, which may have come with the definitions.
+        self.adopt_watch_marks(&source.watch_marks);
+        Ok(())
     }
 
     /// At a site: takes over the shadows and the cursors of these buckets. `source` is the source's outline.

@@ -14,7 +14,7 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shards::locks::Decision;
 
 /// No client sees this error, because the member then runs each request alone.
-const HAS_WAITING_CALLS: CmdError = CmdError::fixed("ERR a call waits for a key of the batch");
+pub(super) const HAS_WAITING_CALLS: CmdError = CmdError::fixed("ERR a call waits for a key of the batch");
 
 /// The decoded part of a lock with a batch.
 struct Batch<'a> {
@@ -81,7 +81,7 @@ impl KeyspaceState {
         let own_now_ms = self.enter_time_of(decision);
         let mut replies: Vec<ReplyBuf> = units.iter().map(|_| inner_reply(out)).collect();
         match execution {
-            Execution::OnOwnKeys => self.run_on_own_keys(&units, &mut replies)?,
+            Execution::OnOwnKeys => self.run_on_own_keys(commit, &units, &mut replies)?,
             Execution::OnCopies { values } => {
                 self.run_on_copies(commit.lock, &units, values, decision, &mut replies)?
             }
@@ -98,9 +98,17 @@ impl KeyspaceState {
         Ok(())
     }
 
-    fn run_on_own_keys(&mut self, units: &[ClientUnit<'_>], replies: &mut [ReplyBuf]) -> Result<(), Corrupt> {
+    fn run_on_own_keys(
+        &mut self,
+        commit: Commit<'_>,
+        units: &[ClientUnit<'_>],
+        replies: &mut [ReplyBuf],
+    ) -> Result<(), Corrupt> {
         for (unit, out) in units.iter().zip(replies) {
             self.begin_locked_unit(&unit.commands, out);
+            if commit.was_tried {
+                self.add_margin();
+            }
             self.run_commands(&mut unit.commands.clone(), unit.sender, &mut Vec::new(), out)?;
             self.serve_ready()?;
         }

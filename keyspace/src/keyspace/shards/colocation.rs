@@ -5,11 +5,12 @@
 //!
 //! Invariant: the rules change only while no other lock, and no hidden database, depends on a slot.
 //!
-//! Keys keep their revisions, so WATCH notices nothing. All minimums of the revisions rise, because a key's new bucket
-//! may have a lower one than its old bucket. Waiting calls stay, unless their keys leave the shard. An idempotency
-//! record does not know its key, so it keeps its slot, and the next split waits until it has expired.
+//! Keys keep their revisions, so WATCH notices nothing, but the marks of missing keys end: a mark does not know its
+//! key, and so cannot follow it to another slot. All minimums of the revisions rise, because a key's new bucket may
+//! have a lower one than its old bucket. Waiting calls stay, unless their keys leave the shard. An idempotency record
+//! does not know its key, so it keeps its slot, and the next split waits until it has expired.
 
-use crate::base::buckets::{Obstacle, bucket_of};
+use crate::base::buckets::{ALL_BUCKETS, Obstacle, bucket_of};
 use crate::base::colocation::Colocation;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::reply::ReplyBuf;
@@ -123,6 +124,7 @@ impl KeyspaceState {
     fn set_rules(&mut self, rules: Vec<String>, old_records_until_ms: u64) {
         self.view.colocation = self.colocation.changed_to(rules, old_records_until_ms);
         self.revision += 1;
+        self.end_marks_in(ALL_BUCKETS);
 
         for db in 0..self.dbs.len() {
             let keys_before = self.dbs[db].len();

@@ -8,6 +8,7 @@
 //! Invariant: no read sees a copy, and none outlasts the step.
 //!
 //! The changes consist of a packed view with the written keys, and then the database and the name of each removed key.
+//! A key that the commands have created and removed again is among those, because a client may watch it.
 //! At a site, the changed cells of their shadows follow, in the form of a removed key of the database [`SHADOWS`].
 //! Their events for event streams come last, as one of the database [`EVENTS`].
 
@@ -41,6 +42,14 @@ struct ForeignKeys<'e> {
     copied: BTreeMap<(u16, Vec<u8>), u64>,
     /// The coordinator's revision before the commands.
     base_revision: u64,
+}
+
+/// What the commands have made of the foreign keys so far.
+#[derive(Default)]
+struct ForeignChanges {
+    encoded: Vec<u8>,
+    /// The keys without a copy that they have created, each with its database.
+    created: BTreeSet<(u16, Vec<u8>)>,
 }
 
 /// The decoded changes of a decision.
@@ -127,7 +136,7 @@ impl KeyspaceState {
         self.has_copies_since = Some(foreign.base_revision);
 
         // Each unit encodes the changes of all units so far, while it can still be rolled back for their size.
-        let mut changes = Vec::new();
+        let mut changes = ForeignChanges::default();
         let mut encode_changes = |state: &Self| state.encode_changes(&foreign, &mut changes);
         for (unit, out) in units.iter().zip(replies) {
             self.begin_locked_unit(&unit.commands, out);
@@ -148,7 +157,7 @@ impl KeyspaceState {
 
         self.has_copies_since = None;
         self.remove_foreign_keys(&foreign);
-        decision.changes = changes.into();
+        decision.changes = changes.encoded.into();
         decision.revision = self.revision;
         Ok(())
     }
@@ -202,7 +211,7 @@ impl KeyspaceState {
 
     /// Replaces `changes` with the changes to the foreign keys so far. Returns false, and leaves `changes` as they are,
     /// if they exceed [`GATHERED_BYTES`].
-    fn encode_changes(&self, foreign: &ForeignKeys<'_>, changes: &mut Vec<u8>) -> bool {
+    fn encode_changes(&self, foreign: &ForeignKeys<'_>, changes: &mut ForeignChanges) -> bool {
         let is_written =
             |(db, item): &(u16, &Item)| foreign.copied.get(&(*db, item.key().to_vec())) != Some(&item.revision());
         let written = foreign.names.iter().flat_map(|key| self.items_named(key)).filter(is_written);
@@ -215,9 +224,16 @@ impl KeyspaceState {
             return false;
         }
 
+        let ForeignChanges { encoded: changes, created } = changes;
+        if let Some(point) = self.rollback.as_ref().filter(|_| self.level >= level::EXACT_WATCHES) {
+            let is_foreign = |(db, key): &(u16, &[u8])| *db < self.databases() && foreign.names.contains(key);
+            let new = point.created_keys().filter(is_foreign).map(|(db, key)| (db, key.to_vec()));
+            created.extend(new.filter(|name| !foreign.copied.contains_key(name)));
+        }
+
         changes.clear();
         wire::put_bytes(changes, &written);
-        for (db, key) in foreign.copied.keys() {
+        for (db, key) in foreign.copied.keys().chain(created.iter()) {
             let is_removed = self.value(*db, key).is_none();
             if is_removed {
                 wire::put_u64(changes, u64::from(*db));
@@ -334,7 +350,11 @@ impl KeyspaceState {
                 let new = item.rekeyed(key, revision, item.head().expire_at, self.now_ms);
                 self.database(db).upsert(place, revision, |_| Some(new))
             }
-            None => self.database(db).remove(place, revision),
+            None => {
+                // The key may have existed only on the coordinator.
+                self.end_mark(place.mark_name(db));
+                self.database(db).remove(place, revision)
+            }
         };
 
         let mut advanced = None;

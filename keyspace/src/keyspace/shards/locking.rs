@@ -92,7 +92,7 @@ impl KeyspaceState {
         }
 
         let is_end_of_load = parts.iter().any(commits_load);
-        let valid_until_ms = self.end_of_checks(&parts)?;
+        let valid_until_ms = self.end_of_checks(&parts)?.min(self.end_of_trial_of_scripts(lock)?);
         match self.check_lock(id, lock, parts, keys, out)? {
             Verdict::Grant { reserved_bytes } => self.store_granted_lock(id, lock, reserved_bytes),
             Verdict::Refuse(error) => {
@@ -197,7 +197,8 @@ impl KeyspaceState {
                 return Ok(Verdict::PartRejected);
             }
         }
-        if let Some(error) = lack_of_room.or(self.refusal_of_event_rules(lock)?) {
+        if let Some(error) = lack_of_room.or(self.refusal_of_event_rules(lock)?).or(self.refusal_of_split_write(lock)?)
+        {
             return Ok(Verdict::Refuse(error));
         }
 
@@ -211,7 +212,7 @@ impl KeyspaceState {
         let Some(reserved_bytes) = self.room_to_reserve(id, lock)? else {
             return Ok(Verdict::Refuse(CmdError::OVER_QUOTA));
         };
-        if let Some(error) = self.lack_of_memory_for_reads(id, lock)? {
+        if let Some(error) = self.excess_in_trial(id, lock)? {
             return Ok(Verdict::Refuse(error));
         }
         Ok(Verdict::Grant { reserved_bytes })

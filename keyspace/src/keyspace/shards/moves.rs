@@ -70,9 +70,11 @@ impl View {
         let Move { number, buckets, is_first, .. } = self.layout.released()?;
 
         // The outline is the state without its keys. A target without buckets needs its settings, users and scripts,
-        // and any target needs the cursors of a site and the minimums of the revisions.
-        let needs_outline = is_first || self.sites.is_some() || self.minimums.cover_any(buckets);
-        *definitions = if needs_outline { self.encode_outline(0) } else { Vec::new() };
+        // and any target needs the cursors of a site, the minimums of the revisions, and the marks of WATCH.
+        let marks = self.watch_marks_in(buckets);
+        let needs_outline =
+            is_first || self.sites.is_some() || self.minimums.cover_any(buckets) || !marks.items.is_empty();
+        *definitions = if needs_outline { self.encode_outline_with(marks, 0) } else { Vec::new() };
 
         Some(Adoption { number, from: own_group, buckets, clocks: ShardClocks::of(self).to_array(), definitions })
     }
@@ -265,6 +267,9 @@ impl KeyspaceState {
         let Some(outgoing) = self.released_move(number) else { return };
         self.revision += 1;
         self.layout.outgoing = None;
+
+        // The buckets may return, and this shard would have missed the keys that were created meanwhile.
+        self.end_marks_in(outgoing.buckets);
 
         // The indexes of the expiries are gone if a parcel has taken them.
         let revision = self.revision;

@@ -28,6 +28,7 @@ impl View {
             Unit::Commands(commands) => self.obstacle_to_commands(commands.clone(), IfEmpty::Reply, args),
             Unit::Call(_, commands) => self.obstacle_to_commands(commands.clone(), IfEmpty::Wait, args),
             Unit::Notify(_, call) => Ok(self.obstacle_to_notifying(call)),
+            Unit::Watch(step) => Ok(self.obstacle_to_watching(step)),
             // With several shards, only the part of a transaction on all of them may change these.
             Unit::Users(..) | Unit::Setting(..) | Unit::Link { .. } => Ok(self.obstacle_to_all()),
             Unit::Site(step) => Ok(match **step {

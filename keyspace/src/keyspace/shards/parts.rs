@@ -28,6 +28,8 @@ pub(super) struct Commit<'a> {
     pub(super) lock: &'a ShardLock<'a>,
     pub(super) role: Role<'a>,
     pub(super) sender: Sender,
+    /// The part has kept all limits in a trial (`promises.rs`).
+    pub(super) was_tried: bool,
 }
 
 /// How a shard carries out its part.

@@ -1,21 +1,33 @@
-//! The checks by which a lock *promises* that its part will fit (`locking.rs`). A part cannot fail after the decision,
-//! so its lock checks that there is *room* for its arguments: bytes below the ceiling of the tenant's quota.
+//! The checks by which a lock *promises* that its part will fit (`locking.rs`), because a part must not fail after the
+//! decision. A transaction that gathers needs no promise: its coordinator can roll all of it back.
 //!
-//! Arguments do not show all growth, such as that of COPY or a script. So the lock also runs the part as a *trial*,
-//! rolls it back, and reserves the room that it took. The keys are locked, so only the time or random numbers can make
-//! the real run take more. A transaction that gathers needs no promise, because its coordinator can roll all of it
-//! back.
+//! **Room** is the number of bytes below the ceiling of the tenant's quota. The lock checks that there is room for the
+//! part's arguments. Arguments do not show all growth, such as that of COPY or a script. So the lock also runs the part
+//! as a *trial*, rolls it back, and reserves the room that it took.
 //!
-//! The replies of a part's reads must not fail after the decision either. Another trial measures them, and the lock
-//! refuses a part that exceeds the entry's budget or `write-memory-limit`.
+//! **Work and memory.** Another trial runs the part under the limits of a transaction on one shard, and the lock
+//! refuses a part that reaches any of them. Below [`level::TRIED_PARTS`], that trial checks only the memory of parts
+//! with reads.
+//!
+//! The real run repeats the trial: its keys are locked, and it draws the same random numbers. Only its time is later.
+//! So it gets a margin above the limits, and the grant for a script ends when one of its keys expires.
+
+use std::mem::replace;
 
 use crate::base::entry_budget::{NO_HEADROOM, OnExcess};
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::hasher::Rng;
 use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::commands;
 use crate::cx::read_replies::Blocking;
+use crate::cx::{Moment, TOO_LARGE_FOR_SITES};
 use crate::entry::{Commands, Unit};
+use crate::item::{Item, NEVER};
+use crate::keyspace::shards::batches::HAS_WAITING_CALLS;
+use crate::keyspace::sites::steps::stores_large_argument;
+use crate::keyspace::units::Abort;
+use crate::scripts::End;
 use crate::spec::{Command, Group, Handler, Sharding, flag, keys_of};
 use crate::state::db::Slot;
 use crate::state::keyspace_state::KeyspaceState;
@@ -28,6 +40,8 @@ struct Trial {
     script_us: u64,
     /// The script cache, if the trial may change it.
     scripts: Option<Slot>,
+    /// The entry's random numbers, if the trial has others.
+    rng: Option<Rng>,
 }
 
 /// The commands of a lock, as a trial needs them.
@@ -99,12 +113,31 @@ impl ArgumentBytes {
     }
 }
 
+/// Whether a command writes each key by itself, and stores only its arguments, like MSET and DEL.
+fn is_split_write(command: &Command<Handler>) -> bool {
+    matches!(command.handler, Handler::Write(_)) && matches!(command.meta.sharding, Sharding::Split(..))
+}
+
+/// Whether a command could reach a limit of work or memory while other shards commit their parts. `is_alone`: its part
+/// has no other command.
+fn may_fail_alone(command: &Command<Handler>, is_alone: bool) -> bool {
+    // A command such as FUNCTION LOAD has the same result in all shards. A shard with further commands tries it, too.
+    let is_keyless_write =
+        matches!(command.handler, Handler::Write(_) | Handler::Publish(_)) && command.meta.keys.is_empty();
+    !(is_split_write(command) || is_alone && is_keyless_write)
+}
+
+/// The random numbers for the trials and the real run of a part. The parts of a transaction should draw different ones.
+fn rng_of_part(id: TransactionId, lock: &ShardLock<'_>) -> Rng {
+    let first_slot = lock.slots.iter().flatten().next().copied().unwrap_or(0);
+    Rng::new(id as u64 ^ u64::from(first_slot) << 48 ^ lock.part.len() as u64)
+}
+
 /// Whether a command may store more than its arguments show.
 fn may_outgrow_arguments(command: &Command<Handler>, args: &[&[u8]]) -> bool {
     match command.handler {
         Handler::Script(_) => true,
-        // Such commands, like MSET and DEL, treat each key by itself, and store only their arguments.
-        Handler::Write(_) if matches!(command.meta.sharding, Sharding::Split(..)) => false,
+        Handler::Write(_) if is_split_write(command) => false,
         Handler::Write(_) => !keys_of(&command.meta, args).unwrap_or_default().is_empty(),
         _ => false,
     }
@@ -122,13 +155,14 @@ fn may_only_read(command: &Command<Handler>) -> bool {
 
 impl KeyspaceState {
     /// Begins to run commands that [`Self::end_trial`] rolls back.
-    fn begin_trial(&mut self, uses_scripts: bool) -> Trial {
+    fn begin_trial(&mut self, id: TransactionId, lock: &ShardLock<'_>, uses_scripts: bool) -> Trial {
         if uses_scripts {
             // A long script would otherwise stop, so that reads can get a state, and ask for another run.
             self.show_state();
         }
 
-        let trial = Trial { script_us: self.script_us, scripts: uses_scripts.then(|| self.scripts.clone()) };
+        let rng = (self.level >= level::TRIED_PARTS).then(|| replace(&mut self.rng, rng_of_part(id, lock)));
+        let trial = Trial { script_us: self.script_us, scripts: uses_scripts.then(|| self.scripts.clone()), rng };
         self.keep_changes();
         trial
     }
@@ -142,13 +176,16 @@ impl KeyspaceState {
             self.view.script_us = trial.script_us;
             self.view.scripts = scripts;
         }
+        if let Some(rng) = trial.rng {
+            self.rng = rng;
+        }
         self.open_account();
         Ok(())
     }
 
-    /// Whether a lock has to run as a trial, to measure the replies of a transaction's reads. A read in a pipeline may
-    /// fail alone.
-    pub(crate) fn needs_trial_of_reads(&self, lock: &ShardLock<'_>) -> Result<bool, Corrupt> {
+    /// Whether a lock has to run as a trial, to check the limits of work and memory. The commands of a pipeline may
+    /// fail one by one.
+    pub(crate) fn needs_trial_of_limits(&self, lock: &ShardLock<'_>) -> Result<bool, Corrupt> {
         if self.level < level::CHARGED_READS || lock.gathers {
             return Ok(false);
         }
@@ -157,8 +194,17 @@ impl KeyspaceState {
         for (_, unit) in lock.units()? {
             let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
             commands.skip_watches()?;
+            let is_alone = commands.len() == 1;
+            let needs_trial = |command: &Command<Handler>| {
+                if self.level >= level::TRIED_PARTS {
+                    may_fail_alone(command, is_alone)
+                } else {
+                    may_only_read(command)
+                }
+            };
+
             while commands.transaction && commands.next_command(&mut args)?.is_some() {
-                if commands::lookup_full(&args).is_ok_and(|(command, _)| may_only_read(command)) {
+                if commands::lookup_full(&args).is_ok_and(|(command, _)| needs_trial(command)) {
                     return Ok(true);
                 }
             }
@@ -166,46 +212,125 @@ impl KeyspaceState {
         Ok(false)
     }
 
-    /// Why this shard cannot promise the memory for the replies of a lock's reads.
-    pub(super) fn lack_of_memory_for_reads(
+    /// Whether a lock is granted only after a trial against all limits.
+    pub(super) fn is_tried(&self, lock: &ShardLock<'_>) -> Result<bool, Corrupt> {
+        Ok(self.level >= level::TRIED_PARTS && self.needs_trial_of_limits(lock)?)
+    }
+
+    /// Why this shard cannot promise the work and the memory for a lock's commands: the error of the first that fails.
+    pub(super) fn excess_in_trial(
         &mut self,
         id: TransactionId,
         lock: &ShardLock<'_>,
     ) -> Result<Option<CmdError>, Corrupt> {
-        if !self.needs_trial_of_reads(lock)? || self.has_granted(id, lock) {
+        if !self.needs_trial_of_limits(lock)? || self.has_granted(id, lock) {
             return Ok(None);
         }
 
         let LockedCommands { units, uses_scripts, .. } = LockedCommands::of(lock)?;
+        let may_calls_mislead_scripts = self.level >= level::TRIED_PARTS && uses_scripts && units.len() > 1;
+        let ready_before = self.waiters.ready();
 
-        // The writes run too, because a read may see their results, and may leave a later write too little memory.
+        // All units run, because a command may see the results of any earlier one.
         let mut args = Vec::new();
         let mut out = ReplyBuf::muted();
-        let mut lack = None;
+        let mut excess = None;
         let used_before = self.entry_budget.used;
-        let trial = self.begin_trial(uses_scripts);
+        let trial = self.begin_trial(id, lock, uses_scripts);
         self.entry_budget.begin_unit(OnExcess::Fail);
         for mut commands in units {
             self.begin_locked_unit(&commands, &mut out);
             self.account.is_atomic = true;
-            while lack.is_none()
+            while excess.is_none()
                 && let Some(db) = commands.next_command(&mut args)?
             {
                 self.entry_budget.begin_command();
                 let error = self.answer(db, &args, None, &mut out, Blocking::Never)?;
-                lack = error.filter(|error| *error == NO_HEADROOM || *error == CmdError::TOO_MUCH_MEMORY);
+                excess = self.excess_of_command(error, &args, commands.len());
             }
+        }
+
+        // The real run serves blocking calls between the units of a batch, and a trial cannot.
+        if may_calls_mislead_scripts && self.waiters.ready() > ready_before {
+            excess = excess.or(Some(HAS_WAITING_CALLS));
         }
         let part_bytes = self.entry_budget.used - used_before;
         self.end_trial(trial)?;
 
-        if lack.is_some() {
-            return Ok(lack);
+        if excess.is_some() {
+            return Ok(excess);
         }
 
         // The parts of this entry's locks are likely to run together, too. So later locks must see what this one has
         // used.
         self.entry_budget.used += part_bytes;
+        Ok(None)
+    }
+
+    /// The error that ends a trial after a command, as it would end a transaction on one shard.
+    fn excess_of_command(&self, error: Option<CmdError>, args: &[&[u8]], commands_left: usize) -> Option<CmdError> {
+        if self.level < level::TRIED_PARTS {
+            return error.filter(|error| *error == NO_HEADROOM || *error == CmdError::TOO_MUCH_MEMORY);
+        }
+
+        let lacks_work_for_rest = commands_left > 0 && self.work_left() == 0;
+        let excess = error.filter(|error| Abort::of(error, args, self.level).is_some());
+        excess.or_else(|| lacks_work_for_rest.then(|| End::Budget.into()))
+    }
+
+    /// When the trial of a lock's scripts no longer says what they will do: the first expiry among the keys of the
+    /// lock's commands.
+    pub(super) fn end_of_trial_of_scripts(&self, lock: &ShardLock<'_>) -> Result<u64, Corrupt> {
+        if !self.is_tried(lock)? {
+            return Ok(NEVER);
+        }
+        let LockedCommands { units, uses_scripts: true, .. } = LockedCommands::of(lock)? else { return Ok(NEVER) };
+
+        let moment = Moment::new(self.now_ms, 0);
+        let mut args = Vec::new();
+        let mut end_ms = NEVER;
+        for mut commands in units {
+            while let Some(db) = commands.next_command(&mut args)? {
+                let Ok((command, _)) = commands::lookup_full(&args) else { continue };
+                let items =
+                    self.colocation.keys(command, &args).into_iter().filter_map(|key| self.peek(&moment, db, key));
+                end_ms = items.map(Item::last_expiry).fold(end_ms, u64::min);
+            }
+        }
+        Ok(end_ms)
+    }
+
+    /// Prepares the real run of a lock that [was tried](Self::is_tried). Returns the entry's random numbers, which the
+    /// caller puts back afterwards.
+    pub(super) fn repeat_trial(&mut self, id: TransactionId, lock: &ShardLock<'_>) -> Rng {
+        // Above the ceiling, a part may use the room that its own deletions have freed.
+        if let Some(ceiling) = self.room.ceiling {
+            self.raise_ceiling(self.size().saturating_sub(ceiling.bytes));
+        }
+        replace(&mut self.rng, rng_of_part(id, lock))
+    }
+
+    /// Gives a unit of such a lock the margin above its limits. Call it once the unit has begun.
+    pub(super) fn add_margin(&mut self) {
+        self.account.was_tried = true;
+        self.memory_left = self.memory_left.saturating_mul(self.account.margin());
+    }
+
+    /// Why a site would fail its piece of a command such as MSET, while other shards run theirs.
+    pub(super) fn refusal_of_split_write(&self, lock: &ShardLock<'_>) -> Result<Option<CmdError>, Corrupt> {
+        if self.level < level::TRIED_PARTS || self.sites.is_none() || lock.gathers {
+            return Ok(None);
+        }
+
+        let mut args = Vec::new();
+        for mut commands in LockedCommands::of(lock)?.units {
+            while commands.next_command(&mut args)?.is_some() {
+                let Ok((command, _)) = commands::lookup_full(&args) else { continue };
+                if is_split_write(command) && stores_large_argument(&command.meta, &args) {
+                    return Ok(Some(TOO_LARGE_FOR_SITES));
+                }
+            }
+        }
         Ok(None)
     }
 
@@ -227,7 +352,7 @@ impl KeyspaceState {
             return Ok(Some(0));
         }
 
-        let Growth { peak_bytes, have_keys_grown, is_over_quota } = self.try_growth(locked)?;
+        let Growth { peak_bytes, have_keys_grown, is_over_quota } = self.try_growth(id, lock, locked)?;
         if is_over_quota {
             return Ok(None);
         }
@@ -241,7 +366,12 @@ impl KeyspaceState {
     }
 
     /// Runs the commands as a trial, up to the first that exceeds the quota.
-    fn try_growth(&mut self, locked: LockedCommands<'_>) -> Result<Growth, Corrupt> {
+    fn try_growth(
+        &mut self,
+        id: TransactionId,
+        lock: &ShardLock<'_>,
+        locked: LockedCommands<'_>,
+    ) -> Result<Growth, Corrupt> {
         let size_before = self.size();
         let key_bytes_before = self.key_bytes();
         let mut peak_bytes = 0;
@@ -249,7 +379,7 @@ impl KeyspaceState {
 
         let mut args = Vec::new();
         let mut out = ReplyBuf::muted();
-        let trial = self.begin_trial(locked.uses_scripts);
+        let trial = self.begin_trial(id, lock, locked.uses_scripts);
         for mut commands in locked.units {
             self.begin_locked_unit(&commands, &mut out);
             self.account.is_atomic = true;

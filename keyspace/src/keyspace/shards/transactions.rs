@@ -16,8 +16,7 @@
 //! is one.
 //!
 //! Invariant: a part cannot fail as a whole after the decision. The lock checks all that could reject it
-//! (`locking.rs`), including the ceiling of a quota and the replies of reads (`promises.rs`). A command that exceeds
-//! any other limit fails alone.
+//! (`locking.rs`), including the ceiling of a quota and the limits of work and memory (`promises.rs`).
 //!
 //! Invariant: all parts run at the time of the decision, and after its revision. So they agree on what has expired.
 //!
@@ -69,7 +68,8 @@ impl KeyspaceState {
 
         let reply = match end {
             LockEnd::Commit(decision, role) => {
-                self.commit_part(Commit { id, lock: &lock, role, sender }, decision, inner_reply(out))?
+                let was_tried = self.is_tried(&lock)?;
+                self.commit_part(Commit { id, lock: &lock, role, sender, was_tried }, decision, inner_reply(out))?
             }
             LockEnd::Abort => StepReply::Unknown,
         };
@@ -101,6 +101,7 @@ impl KeyspaceState {
         let reserved_bytes = self.locks.reserved.get(&id).copied().unwrap_or(0);
         self.room.is_promised = !lock.gathers;
         self.make_room_for_part(lock.part.len(), reserved_bytes);
+        let rng_of_entry = commit.was_tried.then(|| self.repeat_trial(id, lock));
 
         self.begin_record_at(decision.revision, id);
         if self.has_outbox() && is_freeze(lock) {
@@ -112,6 +113,10 @@ impl KeyspaceState {
             self.run_batch(commit, &mut decision, &mut part_reply)?;
         } else {
             self.run_part(commit, &mut decision, &mut part_reply)?;
+        }
+
+        if let Some(rng) = rng_of_entry {
+            self.rng = rng;
         }
 
         let is_coordinator = matches!(role, Role::Coordinator { .. });
@@ -193,6 +198,9 @@ impl KeyspaceState {
         }
 
         self.begin_locked_unit(&commands, out);
+        if commit.was_tried {
+            self.add_margin();
+        }
         self.run_commands(&mut commands, commit.sender, args, out)?;
         Ok(())
     }

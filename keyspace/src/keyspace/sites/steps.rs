@@ -30,7 +30,7 @@ const CELL_COST: u64 = 2 * cost::CHANGE;
 
 /// Whether a command with keys may store an argument that exceeds [`ELEMENT_BYTES`]. Generic commands store only their
 /// keys, and RESTORE checks its payload itself.
-fn stores_large_argument(meta: &Meta, line: &[&[u8]]) -> bool {
+pub(in crate::keyspace) fn stores_large_argument(meta: &Meta, line: &[&[u8]]) -> bool {
     let is_large = |at: usize| line[at].len() > ELEMENT_BYTES;
     let stores_one = |(at, _): &(usize, u32)| meta.group != Group::Generic || is_large(*at);
     (0..line.len()).any(is_large) && keys_of(meta, line).unwrap_or_default().iter().any(stores_one)

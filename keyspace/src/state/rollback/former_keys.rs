@@ -62,6 +62,11 @@ impl FormerKeys {
         }
     }
 
+    /// The keys that did not exist.
+    pub(super) fn created(&self) -> impl Iterator<Item = &[u8]> {
+        self.items.iter().filter(|(_, item)| item.is_none()).map(|(key, _)| &**key)
+    }
+
     /// See [`Item::drop_caches`].
     pub(super) fn drop_caches(&mut self) {
         self.few.iter_mut().chain(self.items.values_mut()).flatten().for_each(Item::drop_caches);

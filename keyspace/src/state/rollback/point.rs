@@ -7,12 +7,14 @@ use crate::state::minimums::Minimums;
 use crate::state::rollback::former_keys::FormerKeys;
 use crate::state::rollback::tally::Tally;
 use crate::state::sites::peers::ShadowState;
+use crate::state::watch_marks::WatchMarks;
 
 /// The state before a script, as far as the script has changed it.
 pub(crate) struct RollbackPoint {
     pub(super) dbs: Vec<FormerDatabase>,
     pub(super) revision: u64,
     pub(super) minimums: Minimums,
+    pub(super) watch_marks: WatchMarks,
     pub(super) writes: u64,
     pub(super) effects: EffectsMark,
     pub(super) ready: usize,
@@ -61,6 +63,11 @@ impl RollbackPoint {
     /// Where to keep the keys of a database before they change.
     pub(in crate::state) fn keys(&mut self, db: u16, slots: &Slots) -> &mut FormerKeys {
         &mut self.database(db, slots).keys
+    }
+
+    /// The keys that were missing at this point and have been written since, each with its database or shadow.
+    pub(crate) fn created_keys(&self) -> impl Iterator<Item = (u16, &[u8])> {
+        self.dbs.iter().flat_map(|former| former.keys.created().map(|key| (former.now, key)))
     }
 
     /// The changes since this point, in all databases.

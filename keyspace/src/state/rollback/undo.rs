@@ -25,6 +25,7 @@ impl KeyspaceState {
             dbs: Vec::new(),
             revision: self.view.revision,
             minimums: self.view.minimums.clone(),
+            watch_marks: self.view.watch_marks.clone(),
             writes: self.view.writes,
             effects: self.effects.mark(),
             ready: self.waiters.ready(),
@@ -57,6 +58,7 @@ impl KeyspaceState {
             let database = self.numbered_database(number);
             (*database.slots, *database.due) = (slots, due);
         }
+        self.view.watch_marks = before.watch_marks;
         (self.view.writes, self.view.shadow_state) = (before.writes, before.shadow_state);
         if let Some(scripts) = before.scripts {
             self.script_use = ScriptUse::of(&scripts).expect("the state has had these items");
@@ -141,6 +143,7 @@ impl KeyspaceState {
         for db in [one, other] {
             self.view.dbs[usize::from(db)].moved(self.view.revision);
             self.view.raise_minimum(db);
+            self.view.note_replaced_database(db);
         }
     }
 }

@@ -31,6 +31,8 @@ pub(crate) struct ScriptAccount {
     pub(crate) loads: Loads,
     /// The unit is a transaction that is rolled back if it exceeds a limit.
     pub(crate) is_atomic: bool,
+    /// It is the part of a transaction across shards, and has kept the limits in a trial (`shards/promises.rs`).
+    pub(crate) was_tried: bool,
     /// It runs on copies of other shards' values.
     pub(crate) gathers: bool,
     /// A script is running.
@@ -46,6 +48,12 @@ pub(crate) struct ScriptAccount {
 }
 
 impl ScriptAccount {
+    /// The factor for the unit's limits of work and memory. A part that was tried must not fail any more, but it runs a
+    /// little later than its trial, and so may need a little more.
+    pub(crate) fn margin(&self) -> u64 {
+        if self.was_tried { 2 } else { 1 }
+    }
+
     /// An empty account for the same client.
     pub(crate) fn renewed(&self) -> Self {
         let Self { no_touch, has_no_memory, is_muted, .. } = *self;

@@ -56,7 +56,7 @@ impl Executor {
         response.try_get_u64().map_err(ExecError::invalid)
     }
 
-    /// The revisions of keys for WATCH; 0 for a missing key. Each key comes with its database.
+    /// The [revisions of keys for WATCH](View::revision_for_watch). Each key comes with its database.
     ///
     /// Without keys, returns the revision of the keyspace, and then the version of the users if they were ever changed.
     pub async fn revisions(&self, keys: &[(u16, Bytes)]) -> Result<Vec<u64>, ExecError> {
@@ -79,7 +79,7 @@ impl Executor {
                 }
             }
             for (db, key) in keys {
-                out.put_u64(keyspace.revision_of(moment, *db, key));
+                out.put_u64(keyspace.revision_for_watch(moment, *db, key));
             }
             out.freeze()
         };

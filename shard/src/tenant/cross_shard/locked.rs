@@ -32,7 +32,7 @@ pub(crate) struct Locked {
     /// The latest time at which a lock was granted. All parts run at this time. Like the next one, it includes its era
     /// ([`ShardTime::encode`](quorate_keyspace::ShardTime::encode)).
     pub(super) now_ms: u64,
-    /// The time at which the first watched key, or key with a condition, expires.
+    /// The time at which the first key expires on which the checks of a lock rely, such as a watched one.
     pub(super) valid_until_ms: u64,
     /// The copies of the other shards' values, if the coordinator runs all commands.
     pub(super) values: Vec<Bytes>,
