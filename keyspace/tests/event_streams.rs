@@ -15,7 +15,7 @@ use crate::colocation::colocate;
 use crate::common::{Member, admitted_unit, fingerprint, user_unit};
 use crate::formats::golden;
 use crate::list_ends::step;
-use crate::moves::{adopt, release, shards};
+use crate::moves::{adopt, release, shards, shards_at};
 use crate::{determinism, effects, links, sites};
 
 const EVENT_STREAMS_V10: &str = include_str!("../../tests/formats/event-streams-v10.hex");
@@ -391,7 +391,11 @@ fn a_stream_stays_within_its_site_and_records_merges() {
 
 /// A rule for the stream `b`. The first shard has that key, and the second has the key `a`.
 fn two_shards() -> (Member, Member) {
-    let (mut home, mut other) = shards();
+    two_shards_at(quorate_keyspace::LEVEL)
+}
+
+fn two_shards_at(level: quorate_keyspace::Level) -> (Member, Member) {
+    let (mut home, mut other) = shards_at(level);
     run_all(&mut home, "DEL b; EVENTSTREAM CREATE b VALUES");
     release(&mut home);
     adopt(&home, &mut other);
@@ -579,7 +583,7 @@ fn the_owner_of_a_copied_key_queues_its_events_with_its_own_revision() {
 
 #[test]
 fn rules_queues_and_steps_are_written_unchanged() {
-    let (mut home, mut other) = two_shards();
+    let (mut home, mut other) = two_shards_at(8);
     other.run("SET a 1");
     let batch = other.keyspace.event_batch(1, 0).unwrap();
     let receipts = reply_to(&mut home, &batch.unit);

@@ -11,7 +11,7 @@ pub fn shards() -> (Member, Member) {
     shards_at(LEVEL)
 }
 
-fn shards_at(level: Level) -> (Member, Member) {
+pub fn shards_at(level: Level) -> (Member, Member) {
     let (mut source, mut target) =
         (Member::at_level(level), Member::over(Keyspace::new(16, [7, 11]).without_buckets()));
     source.run("MSET a 1 b 2");

@@ -1,8 +1,8 @@
 //! Search queries in transactions.
 //!
 //! Every replica would need the same reply to a query in the log, but each builds its own indexes. So only a
-//! transaction that writes nothing can have queries. It takes one [`ReadView`], on which its queries run first, and then
-//! its reads of keys, with the check of WATCH. If a shard gives up that view, the transaction starts over.
+//! transaction that writes nothing can have queries. It takes one [`ReadView`], on which its queries run first, and
+//! then its reads of keys, with the check of WATCH. If a shard gives up that view, the transaction starts over.
 
 use std::sync::Arc;
 

@@ -343,7 +343,8 @@ impl Session {
         if let Some(view) = plan.view {
             let replies = Box::pin(self.read_from_view(plan, view, proto)).await?;
             if self.caches_unnamed_keys(permits()) {
-                // A view does not report which keys a script or a pattern reads, so the client must not cache the reply.
+                // A view does not report which keys a script or a pattern reads, so the client must not cache the
+                // reply.
                 self.shared.hub.flush_client(self.client.id);
             }
             return Ok(replies);

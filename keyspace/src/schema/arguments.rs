@@ -7,8 +7,8 @@ use crate::base::resp::{put_command, read_command};
 
 /// The form of FT.CREATE that Redis sends to its replicas. It does nothing if the index exists.
 const CREATE: &[u8] = b"FT._CREATEIFNX";
-/// With a revision, it precedes the command in the stored form of an index that has skipped its initial scan. A revision
-/// means nothing in another tenant, so no command can state one.
+/// With a revision, it precedes the command in the stored form of an index that has skipped its initial scan. A
+/// revision means nothing in another tenant, so no command can state one.
 const SKIPPED_AT: &[u8] = b"SKIPPEDAT";
 
 /// The arguments of a command that is being built.

@@ -79,7 +79,8 @@ pub struct Definition {
 pub enum InitialScan {
     /// It does.
     Full,
-    /// `SKIPINITIALSCAN`: it covers only keys with a later revision than this one, which is 0 until the index is stored.
+    /// `SKIPINITIALSCAN`: it covers only keys with a later revision than this one, which is 0 until the index is
+    /// stored.
     SkippedAt(u64),
 }
 

@@ -2,7 +2,8 @@
 //!
 //! The leader stamps entries with it, and every member uses it to expire keys. It follows the monotonic clock from the
 //! last applied stamp. It jumps forward only if a majority of the voters' clocks is later. While it is a little ahead
-//! of them it runs 3 % slower, so a TTL lasts at most 3 % longer. If it is far ahead, the next era begins at their time.
+//! of them it runs 3 % slower, so a TTL lasts at most 3 % longer. If it is far ahead, the next era begins at their
+//! time.
 //!
 //! Invariant: a time of an earlier era changes nothing. So a member or a shard that has not heard of the correction yet
 //! cannot set the time ahead again.
@@ -208,8 +209,8 @@ impl GroupClock {
         self.read().agreed != UNKNOWN
     }
 
-    /// Sets the agreed span of the wall clocks, minus this member's monotonic clock, unless they were read in an earlier
-    /// era.
+    /// Sets the agreed span of the wall clocks, minus this member's monotonic clock, unless they were read in an
+    /// earlier era.
     pub(super) fn bound(&self, era: u16, agreed: Span) {
         let now = monotonic_us();
         self.steer(|mapping| {

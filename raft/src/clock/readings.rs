@@ -302,7 +302,7 @@ mod tests {
     fn the_last_agreement_holds_without_a_majority() {
         let voters = first_three();
         let mut readings = Readings::default();
-        let reading = |at: i64, offset: i64| Reading { at, offset, error: 1 };
+        let reading = |at: i64, offset: i64| Reading { at, wall: at + offset, offset, error: 1 };
         for id in 1..=3 {
             readings.add(id, reading(0, 5 * MS), 0);
         }
@@ -324,7 +324,7 @@ mod tests {
             let mut readings = Readings::default();
             assert!(!readings.are_settled(&BTreeSet::new()), "the group is not known yet");
             for (id, offset, settled) in [(1, 5 * MS, false), (2, HOUR, false), (3, third, true)] {
-                readings.add(id, Reading { at: 0, offset, error: 1 }, 0);
+                readings.add(id, Reading { at: 0, wall: offset, offset, error: 1 }, 0);
                 readings.agree(0, &voters);
                 assert_eq!(readings.are_settled(&voters.ids), settled, "{id}");
             }
@@ -337,7 +337,7 @@ mod tests {
         let mut readings = Readings::default();
         // Of five voters, the first two are wrong, and one of them lags too.
         for (id, offset, membership) in [(1, HOUR, 0), (2, HOUR, 9), (3, 0, 9), (4, 0, 9), (5, 0, 9)] {
-            readings.add(id, Reading { at: 0, offset, error: 1 }, membership);
+            readings.add(id, Reading { at: 0, wall: offset, offset, error: 1 }, membership);
         }
         assert_eq!(readings.agree(0, &first_three()), None);
         assert_eq!(readings.agree(0, &Voters { ids: (1..=5).collect(), index: 9 }).map(Span::middle), Some(0));
@@ -349,7 +349,7 @@ mod tests {
         for (id, ahead) in [(2, 0), (3, HOUR), (4, HOUR), (5, HOUR)] {
             let now = monotonic_us();
             let wall = clocks.clock.wall_us();
-            clocks.add(id, Reading::new(now, wall + ahead, monotonic_us()), 0);
+            clocks.readings().add(id, Reading::new(now, wall + ahead, monotonic_us()), 0);
         }
         clocks.agree(1, &first_three());
         let skews = clocks.skews_ms();
@@ -360,8 +360,9 @@ mod tests {
     #[test]
     fn the_voters_of_a_dependent_group_agree_only_while_all_members_have_not() {
         let clocks = Clocks::new(Arc::default());
-        let read =
-            |id, ahead| clocks.add(id, Reading::new(monotonic_us(), clocks.clock.wall_us() + ahead, monotonic_us()), 0);
+        let read = |id, ahead| {
+            clocks.readings().add(id, Reading::new(monotonic_us(), clocks.clock.wall_us() + ahead, monotonic_us()), 0)
+        };
         let hours_ahead = || (clocks.clock.now_ms() as i64 * MS - clocks.clock.wall_us() + HOUR / 2).div_euclid(HOUR);
         for (id, ahead) in [(1, 0), (2, 0), (4, HOUR), (5, HOUR)] {
             read(id, ahead);

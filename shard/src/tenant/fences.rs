@@ -1,7 +1,8 @@
 //! Raises the fences of a tenant's shards (`shard/executor/fence.rs`) for this member's reads, in *turns*.
 //!
-//! All reads that wait share the next turn. After a turn, the member leaves the fences down for so long that all members
-//! together delay writes for at most half of the time. No turn waits for that of another member, so none can deadlock.
+//! All reads that wait share the next turn. After a turn, the member leaves the fences down for so long that all
+//! members together delay writes for at most half of the time. No turn waits for that of another member, so none can
+//! deadlock.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};

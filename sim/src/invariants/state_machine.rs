@@ -92,8 +92,8 @@ impl Replica {
         (snapshot::digest_of(&bytes), view.time())
     }
 
-    /// Checks that group time never goes back within an era: an expired key must stay expired, whatever the process applies or
-    /// installs.
+    /// Checks that group time never goes back within an era: an expired key must stay expired, whatever the process
+    /// applies or installs.
     fn passes(&self, time: ShardTime) {
         let before = std::mem::replace(&mut *self.time.lock(), time);
         if before > time {

@@ -9,10 +9,10 @@ use quorate_testkit::cli::{run, try_run};
 use quorate_testkit::damage::{falsify_balance, flip, local_value, wait_repaired};
 use quorate_testkit::figures::metric;
 use quorate_testkit::replies::{fails, has, ok};
-use quorate_testkit::tenants::{create, log_in, reshard};
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, http, wait_until};
-use serde_json::json;
+use quorate_testkit::tenants::reshard;
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
 
+use super::helpers::{evidence, results};
 use crate::BINARY;
 use crate::common::quorate;
 
@@ -45,22 +45,8 @@ fn repair_after_flipped_bit(member: &mut Member) {
     wait_repaired(member, 1);
 }
 
-/// Compares the members, and returns their results in the order of their ids.
-pub(super) fn results(member: &Member) -> Vec<String> {
-    let view = http::post(member.admin, "/v1/check", &json!({})).unwrap().json();
-    let members = view["members"].as_array().unwrap_or_else(|| panic!("{view}"));
-    members.iter().map(|member| member["result"].as_str().unwrap().to_owned()).collect()
-}
-
 fn kept_file(member: &Member) -> PathBuf {
     wait_until("it has kept its state", || files_in(&member.dir.join("kept"), ".backup").pop())
-}
-
-/// Imports a kept file into a new tenant, as the manual says, and connects to that tenant.
-pub(super) fn evidence(member: &Member, file: &Path) -> Conn {
-    create(member, "evidence");
-    run(member, &format!("import {} --tenant evidence", file.display()));
-    log_in(member, "evidence")
 }
 
 fn expect_restorable(cluster: &Cluster, file: &Path) {

@@ -3,13 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_testkit::cli::said;
 use quorate_testkit::damage::{all_files, falsify_balance, local_value};
 use quorate_testkit::replies::ok;
 use quorate_testkit::tenants::{create, log_in};
 use quorate_testkit::{Cluster, Conn, Member, Value, copy_dir, wait_until};
 
-use crate::BINARY;
+use super::helpers::{recover, recovered, serve};
 use crate::common::{group, quorate};
 
 const ARGS: &str = "--enable-debug-command yes";
@@ -56,30 +55,6 @@ fn lose_majority(cluster: &mut Cluster) -> [PathBuf; 2] {
 
 fn mark(dir: &Path, text: &str) {
     fs::write(dir.join("group-1.damaged"), text).unwrap();
-}
-
-pub(super) fn recover(dirs: &[&Path], flags: &[&str]) -> Result<String, String> {
-    let dirs = dirs.iter().flat_map(|dir| ["--dir", dir.to_str().unwrap()]);
-    let output = quorate(&Vec::from_iter(["recover"].into_iter().chain(dirs).chain(flags.iter().copied())));
-    if output.status.success() { Ok(said(&output)) } else { Err(said(&output)) }
-}
-
-fn serve(cluster: &mut Cluster, dir: PathBuf) -> Member {
-    let mut member = Member::new(BINARY.as_ref(), dir, &mut cluster.ports, &[], &[]);
-    member.start();
-    member.wait_ready();
-    member
-}
-
-/// Recovers into a copy of the first directory. Returns the report, and the running member.
-pub(super) fn recovered(cluster: &mut Cluster, dirs: &[&Path], flags: &[&str]) -> (String, Member) {
-    let mut names = (1..).map(|n| cluster.root().join(format!("recovered-{n}")));
-    let first = names.find(|dir| !dir.exists()).unwrap();
-    copy_dir(dirs[0], &first).unwrap();
-
-    let dirs = [&[first.as_path()], &dirs[1..]].concat();
-    let report = recover(&dirs, &[&["--accept-data-loss"], flags].concat()).unwrap();
-    (report, serve(cluster, first))
 }
 
 #[test]

@@ -7,8 +7,7 @@ use quorate_testkit::replies::{fails, has, ok};
 use quorate_testkit::tenants::{create, log_in, reshard};
 use quorate_testkit::{Cluster, Conn, Member, Value, wait_until};
 
-use super::copies::{evidence, results};
-use super::damaged_survivors::{recover, recovered};
+use super::helpers::{evidence, recover, recovered, results};
 use crate::common::group;
 
 /// No comparison runs unless the test asks for it.

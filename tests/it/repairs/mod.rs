@@ -5,6 +5,7 @@ mod copies;
 mod damaged_survivors;
 mod disputes;
 mod entries;
+mod helpers;
 mod level;
 mod log_tools;
 mod panics;

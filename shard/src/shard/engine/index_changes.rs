@@ -12,7 +12,8 @@ use super::{Engine, LOCK_TIMEOUT};
 /// slow script is applied late too, but rarely this late.
 const REPLAY_AGE_MS: u64 = 5000;
 
-/// Invariant: `changed_at_ms`, `had_definitions` and `documents_version` change only under the keyspace's exclusive lock.
+/// Invariant: `changed_at_ms`, `had_definitions` and `documents_version` change only under the keyspace's exclusive
+/// lock.
 #[derive(Default)]
 pub(super) struct IndexWatch {
     /// The group time of the oldest change that the indexer has not taken, or 0.
