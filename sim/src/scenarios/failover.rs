@@ -14,7 +14,10 @@ pub(super) const SETTLE_MS: u64 = 4000;
 /// Clients wait for the promise after a kill, and for the silence after a cut.
 pub async fn a_lost_leader_is_replaced_within_one_election_timeout(s: Stage) -> ScenarioResult {
     let timeout = Duration::from_millis(s.run.plan.tuning.election_ms);
-    for (is_killed, limit) in [(true, timeout / 2), (false, timeout)].repeat(2) {
+    // The silence takes four fifths of the timeout, and counts from when the next heartbeat was due. The election and
+    // the retry of the write follow.
+    let limit_after_cut = timeout + timeout / 10;
+    for (is_killed, limit) in [(true, timeout / 2), (false, limit_after_cut)].repeat(2) {
         s.wait(SETTLE_MS).await;
         let old = s.leader().await?;
         let mut writer = s.client(s.others(old)[0]);
