@@ -404,10 +404,10 @@ impl Plan {
         self.databases = self.databases.max(3);
     }
 
-    /// Adds clients that check WATCH. They swap the databases 3 and 4.
+    /// Adds clients that check WATCH. They swap the databases 5 and 6, which follow those of the recorders.
     pub fn use_watchers(&mut self) {
         self.watchers = 2;
-        self.databases = self.databases.max(5);
+        self.databases = self.databases.max(7);
     }
 
     /// Adds clients that check event streams.

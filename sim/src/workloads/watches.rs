@@ -66,7 +66,7 @@ impl Watcher {
         // Whoever else swaps, one of the two databases has this key. So each swap changes it.
         let key = format!("swapped{}", self.watching.number);
         self.change(&format!("SET {key} x")).await?;
-        self.must_notice(&key, "SWAPDB 3 4; SWAPDB 3 4").await
+        self.must_notice(&key, "SWAPDB 5 6; SWAPDB 5 6").await
     }
 
     async fn must_notice(&mut self, key: &str, change: &str) -> Option<Result<(), String>> {
@@ -87,7 +87,7 @@ impl Watcher {
     /// Whether a transaction runs that has watched the key before the change.
     async fn runs_after(&mut self, key: &str, change: &str) -> Option<bool> {
         // OBJECT REVISION fails until a new group has raised its feature level.
-        let replies = self.watching.ask(&format!("UNWATCH; SELECT 3; OBJECT REVISION {key}; WATCH {key}")).await;
+        let replies = self.watching.ask(&format!("UNWATCH; SELECT 5; OBJECT REVISION {key}; WATCH {key}")).await;
         all_succeed(replies).then_some(())?;
         self.change(change).await?;
 
@@ -101,6 +101,6 @@ impl Watcher {
 
     /// Sends commands on the second connection. `None` unless all have succeeded.
     async fn change(&mut self, commands: &str) -> Option<()> {
-        all_succeed(self.changing.ask(&format!("SELECT 3; {commands}")).await).then_some(())
+        all_succeed(self.changing.ask(&format!("SELECT 5; {commands}")).await).then_some(())
     }
 }
