@@ -74,6 +74,9 @@ pub trait StateMachine: Send + Sync + 'static {
         self.encode_batch(&[unit.joined()], out);
     }
 
+    /// Names the index in the log of the entry that is applied next, also in a replay outside of a running group.
+    fn begin_entry(&self, _index: u64) {}
+
     /// Applies one committed entry. With `want_replies` this returns one reply for each unit, in order. It may take
     /// long.
     fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError>;

@@ -93,11 +93,6 @@ impl Applying {
         }
     }
 
-    /// The index of the current entry.
-    pub fn index(&self) -> u64 {
-        self.0.lock().at.index
-    }
-
     /// The member that has logged the current entry.
     pub fn leader(&self) -> MemberId {
         self.0.lock().leader

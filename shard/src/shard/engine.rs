@@ -134,6 +134,8 @@ pub struct Engine {
     pub(super) calls: Arc<Calls>,
     scripts: RunningScripts,
     applying: Arc<Applying>,
+    /// The index in the log of the entry that is applied.
+    entry_index: AtomicU64,
     changes: Arc<ChangeLog>,
     /// See [`Engine::floor`].
     floor: Arc<AtomicU64>,
@@ -200,6 +202,7 @@ impl Engine {
             calls: Arc::default(),
             scripts: RunningScripts::default(),
             applying: Arc::default(),
+            entry_index: AtomicU64::new(0),
             floor: Arc::default(),
             lacks_data: AtomicBool::new(false),
             is_site: AtomicBool::new(false),

@@ -195,6 +195,10 @@ impl StateMachine for CheckedEngine {
         }
     }
 
+    fn begin_entry(&self, index: u64) {
+        self.engine.begin_entry(index);
+    }
+
     fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
         self.apply_by(entry, want_replies, |entry| Some(self.engine.apply(entry, want_replies)))
             .expect("it was applied")

@@ -165,11 +165,7 @@ impl Search<'_> {
                      values, pass --trust {name}={id}"
                 ));
             }
-
-            // `--trust` chooses between members, so only the first directory of each member counts.
-            let recency = replica.last_entry().recency();
-            let is_twin = |other: &Replica| other.dir.owner.member == id && other.last_entry().recency() == recency;
-            if self.dirs.len() > 1 && !surveys.replicas.iter().any(is_twin) {
+            if self.dirs.len() > 1 {
                 let digest = digest_of_state(&*state_of(keys), || true);
                 surveys.digests.extend(digest.map(|digest| (replica.last_entry(), digest)));
             }

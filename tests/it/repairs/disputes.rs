@@ -64,8 +64,9 @@ fn expect_mended(cluster: &Cluster, wrong: usize) {
 
 #[test]
 fn a_replay_of_the_log_shows_which_of_two_copies_has_faulty_memory() {
-    for wrong in [0, 1] {
-        let cluster = bank("");
+    // With the change log, the state also depends on the indexes of the entries.
+    for (wrong, args) in [(0, ""), (1, "--change-log yes")] {
+        let cluster = bank(args);
         falsify_balance(&cluster.members[wrong]);
 
         let found = results(&cluster.members[WITNESS]);

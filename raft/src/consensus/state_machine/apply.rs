@@ -207,6 +207,7 @@ impl StateMachineAdapter {
             skips.before_entry(leader.term, leader.node_id, index);
         }
         shared.begun.store(index, SeqCst);
+        shared.machine.begin_entry(index);
 
         let Some(applied) = apply(bytes) else { return Ok(None) };
         let replies = applied.map_err(|error| self.handle_failure(error, index))?;

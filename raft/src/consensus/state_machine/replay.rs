@@ -119,6 +119,7 @@ impl StateMachineAdapter {
             return Err(format!("entry {index} needs the data of another shard"));
         }
 
+        twin.begin_entry(index);
         let needs_guard = self.shared.panics.needs_guard(index);
         let applied = if needs_guard { twin.apply_guarded(bytes, false) } else { twin.apply(bytes, false) };
         applied.map(drop).map_err(|error| format!("entry {index} cannot be applied: {error}"))

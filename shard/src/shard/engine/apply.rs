@@ -89,7 +89,7 @@ impl Engine {
             owner: self.calls.owner(),
             awaits: Some(&awaits),
             show: Some(&self.show),
-            index: self.applying.index(),
+            index: self.entry_index.load(Ordering::Relaxed),
             ..asked
         };
 

@@ -64,6 +64,10 @@ impl StateMachine for Engine {
         extend_last_unit(out, &unit.first, &unit.rest);
     }
 
+    fn begin_entry(&self, index: u64) {
+        self.entry_index.store(index, Ordering::Relaxed);
+    }
+
     fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
         #[cfg(not(madsim))]
         if let Some(applied) = self.apply_in_background(entry, want_replies) {
