@@ -324,8 +324,8 @@ fn data_of_another_version_is_refused() {
         ];
         errors.into_iter().for_each(|error| is_refused(error.to_string(), version, 1));
     }
-    for version in [0, 3] {
+    for version in [0, 4] {
         let manifest = of_version(encode_manifest(&meta, &system(), b"header"), version);
-        is_refused(decode_manifest(manifest).map(drop).unwrap_err().to_string(), version, 2);
+        is_refused(decode_manifest(manifest).map(drop).unwrap_err().to_string(), version, 3);
     }
 }

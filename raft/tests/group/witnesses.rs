@@ -270,7 +270,7 @@ async fn a_compaction_waits_until_the_witness_has_purged_the_entry() {
 }
 
 #[tokio::test]
-async fn two_copies_that_differ_both_keep_their_states() {
+async fn a_replay_decides_between_two_copies_that_differ() {
     let trio = Trio::new().await;
     trio.count(1).await;
     let leader = trio.group(trio.leader);
@@ -281,7 +281,10 @@ async fn two_copies_that_differ_both_keep_their_states() {
     quorate_raft::StateMachine::encode_batch(&**wrong, &[Bytes::from("add n 5")], &mut entry);
     quorate_raft::StateMachine::apply(&**wrong, &entry.freeze(), false).unwrap();
 
-    assert_eq!(leader.check().await.unwrap().members, [(1, Comparison::Undecided), (2, Comparison::Undecided)]);
-    assert!(leader.has_data() && trio.group(trio.other).has_data());
+    let results = leader.check().await.unwrap().members;
+    assert!(results.contains(&(trio.leader, Comparison::Same)), "{results:?}");
+    assert!(results.contains(&(trio.other, Comparison::Differs)), "{results:?}");
+
     assert_eq!(trio.cluster.add("n", 1).await.unwrap(), 2);
+    eventually("the repair", || (wrong.value("n") == 2).then_some(())).await;
 }
