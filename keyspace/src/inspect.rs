@@ -100,7 +100,7 @@ pub fn read_commit(entry: &[u8], nth: usize, view: &crate::View) -> Option<(u128
             all.extend(commands);
         }
     }
-    Some((id, crate::ShardTime::decode(decision.now_ms, view.level).ms, all))
+    Some((id, crate::ShardTime::decode(decision.time, view.level).ms, all))
 }
 
 fn read_commands(mut open: Commands<'_>) -> Result<Vec<CommandFacts>, Corrupt> {

@@ -20,7 +20,7 @@ fn lock(shard: &mut Member, key: &str, gathers: bool, units: &[Bytes]) -> StepRe
 }
 
 fn decide(shard: &mut Member, values: &[&[u8]]) -> (Decision, Vec<String>) {
-    let decision = Decision { participants: vec![2], revision: 100, now_ms: shard.now_ms, ..Decision::default() };
+    let decision = Decision { participants: vec![2], revision: 100, time: shard.now_ms, ..Decision::default() };
     let StepReply::Committed(decision, reply) = step(shard, &Step::Decide(9, decision, values.to_vec())) else {
         panic!("the lock is gone");
     };

@@ -200,7 +200,7 @@ fn one_shard_applies_the_commands_of_a_link_under_a_rule() {
             let (id, part) = (u128::from(version), encode_link_unit(7, version, &part));
             let lock = ShardLock { coordinator: 1, part: &part, colocation: 1, ..ShardLock::default() };
             shard.apply(Step::TakeLock(id, lock, Vec::new()).encode());
-            let decision = Decision { now_ms: shard.now_ms, ..Decision::default() };
+            let decision = Decision { time: shard.now_ms, ..Decision::default() };
             shard.apply(Step::Commit(id, decision).encode());
         }
         assert!(shard.keyspace.link().unwrap().error.is_empty());

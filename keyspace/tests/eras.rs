@@ -3,10 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::base::pause::{PauseChange, PauseKind, REQUEST};
 use quorate_keyspace::{
-    Keyspace, LEVEL, ShardTime, Stamp, UnitKind, encode_entry_at, encode_expire_unit, encode_setting_unit,
+    Keyspace, LEVEL, ShardTime, Stamp, UnitKind, encode_entry_at, encode_expire_unit, encode_setting_unit, level,
 };
 
 use crate::common::{Member, shown};
+use crate::formats::golden;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -97,4 +98,16 @@ fn a_pause_neither_keeps_the_time_ahead_nor_lasts_longer() {
     assert_eq!(member.keyspace.time(), CORRECTED);
     assert_eq!(run_at(&mut member, ShardTime { ms: CORRECTED.ms + 5000, ..CORRECTED }, "SET k v"), "-PAUSED");
     assert_eq!(run_at(&mut member, ShardTime { ms: CORRECTED.ms + 5001, ..CORRECTED }, "SET k v"), "+OK\\r\\n");
+}
+
+#[test]
+fn times_of_a_later_era_are_written_unchanged() {
+    let mut member = Member::at_level(level::ERAS);
+    let mut entry = BytesMut::new();
+    let stamp = Stamp { era: CORRECTED.era, time_ms: CORRECTED.ms, seed: 1 };
+    encode_entry_at(level::ERAS, stamp, &[encode_expire_unit(std::iter::empty())], &mut entry);
+    member.keyspace.apply(&entry, false).unwrap();
+
+    let files = [("entry".to_owned(), entry.to_vec()), ("header".to_owned(), member.keyspace.view().header())];
+    golden::check("eras", include_str!("../../tests/formats/eras-v11.hex"), &files);
 }

@@ -455,7 +455,7 @@ fn run_on_all(mut all: [&mut Member; 2], lines: &[&str]) -> Option<Bytes> {
         }
     }
 
-    let decision = Decision { revision, now_ms: all[0].now_ms, ..Decision::default() };
+    let decision = Decision { revision, time: all[0].now_ms, ..Decision::default() };
     all.into_iter().for_each(|shard| _ = step(shard, &Step::Commit(9, decision.clone())));
     None
 }
@@ -568,7 +568,7 @@ fn the_owner_of_a_copied_key_queues_its_events_with_its_own_revision() {
     step(&mut home, &Step::TakeLock(9, lock(b"c"), Vec::new()));
     let granted = step(&mut other, &Step::TakeLock(9, lock(b"a"), vec![&b"a"[..]]));
     let StepReply::Granted { values: Some(values), .. } = granted else { panic!("{granted:?}") };
-    let decision = Decision { participants: vec![2], revision: 100, now_ms: home.now_ms, ..Decision::default() };
+    let decision = Decision { participants: vec![2], revision: 100, time: home.now_ms, ..Decision::default() };
     let StepReply::Committed(decision, _) = step(&mut home, &Step::Decide(9, decision, vec![&values[..]])) else {
         panic!("the lock is gone")
     };

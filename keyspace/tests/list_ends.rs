@@ -23,7 +23,7 @@ fn run_move(other: &mut Member, line: &str) -> String {
     step(&mut coordinator, &Step::TakeLock(9, lock(b"a"), Vec::new()));
     let granted = step(other, &Step::TakeLock(9, lock(b"b"), vec![&b"b"[..]]));
     let StepReply::Granted { values: Some(values), .. } = granted else { panic!("no lock") };
-    let decision = Decision { participants: vec![2], revision: 100, now_ms: other.now_ms, ..Decision::default() };
+    let decision = Decision { participants: vec![2], revision: 100, time: other.now_ms, ..Decision::default() };
     let decided = step(&mut coordinator, &Step::Decide(9, decision, vec![&values[..]]));
     let StepReply::Committed(decision, reply) = decided else { panic!("the lock is gone") };
     other.now_ms += 1000;

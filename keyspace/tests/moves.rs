@@ -105,7 +105,7 @@ fn a_move_waits_for_a_lock_and_takes_its_changes_along() {
     let mut source = source.restored();
     assert_eq!(obstacle_to(&mut source, "INCR a"), Some(Obstacle::Locked));
     assert!(source.keyspace.released(1).is_none());
-    source.apply(Step::Commit(9, Decision { now_ms: source.now_ms, ..Decision::default() }).encode());
+    source.apply(Step::Commit(9, Decision { time: source.now_ms, ..Decision::default() }).encode());
     adopt(&source, &mut target);
     target.expect("INCR a", ":3\r\n");
 }
@@ -142,7 +142,7 @@ fn level_5_and_restores_drop_the_copies_of_watched_keys_that_level_4_has_left() 
     let entry = target.entry(&[Step::Lock(9, lock_of(b"a"), vec![&b"a"[..]]).encode()]);
     let reply = StepReply::decode(target.keyspace.apply(&entry, true).unwrap().remove(0));
     let StepReply::Granted { values: Some(values), .. } = reply else { panic!("no lock") };
-    let decision = Decision { now_ms: source.now_ms, ..Decision::default() };
+    let decision = Decision { time: source.now_ms, ..Decision::default() };
     source.apply(Step::Decide(9, decision.clone(), vec![&values[..]]).encode());
     target.apply(Step::Commit(9, decision).encode());
     target.expect("DEL a", ":1\r\n");

@@ -213,7 +213,7 @@ fn a_part_of_a_transaction_is_refused_at_its_lock_or_not_at_all() {
     assert!(shard.apply(lock(1, "a")).starts_with('G'));
     shard.refuses(lock(2, "b"));
     shard.ceiling = 0;
-    let decision = Decision { revision: 100, now_ms: shard.member.now_ms, ..Decision::default() };
+    let decision = Decision { revision: 100, time: shard.member.now_ms, ..Decision::default() };
     assert!(shard.apply(Step::Commit(1, decision).encode()).ends_with("+OK\r\n"));
     shard.member.expect("STRLEN a", ":60000\r\n");
 }
@@ -239,7 +239,7 @@ fn a_lock_reserves_the_room_that_arguments_do_not_show() {
     // Other shards have taken the room meanwhile.
     shard.ceiling = 0;
     for id in [1, 2] {
-        let decision = Decision { revision: 100, now_ms: shard.member.now_ms, ..Decision::default() };
+        let decision = Decision { revision: 100, time: shard.member.now_ms, ..Decision::default() };
         shard.accepts(Step::Commit(id, decision).encode());
     }
     for (line, reply) in [("STRLEN a", ":120000\r\n"), ("STRLEN b", ":50001\r\n"), ("GET {a}count", "$1\r\n1\r\n")] {

@@ -29,7 +29,7 @@ fn commit(shard: &mut Member, step: &LinkStep<'_>) -> Result<(), String> {
     let part = encode_link_unit(7, shard.keyspace.link().unwrap().version, step);
     let lock = ShardLock { coordinator: 1, part: &part, ..ShardLock::default() };
     let reply = shard.apply(Step::TakeLock(1, lock, Vec::new()).encode());
-    shard.apply(Step::Commit(1, Decision { now_ms: shard.now_ms, ..Decision::default() }).encode());
+    shard.apply(Step::Commit(1, Decision { time: shard.now_ms, ..Decision::default() }).encode());
     if reply.starts_with('-') { Err(reply) } else { Ok(()) }
 }
 

@@ -66,7 +66,7 @@ fn run_across([first, second]: &mut [Member; 2], line: &str, meanwhile: impl FnO
     let StepReply::Granted { values: Some(values), clocks: [revision, now_ms], .. } = granted else {
         panic!("no lock")
     };
-    let decision = Decision { participants: vec![2], revision, now_ms, ..Decision::default() };
+    let decision = Decision { participants: vec![2], revision, time: now_ms, ..Decision::default() };
     let decided = StepReply::decode(apply(first, Step::Decide(9, decision, vec![&values[..]]).encode()));
     let StepReply::Committed(decision, _) = decided else { panic!("the lock is gone") };
     meanwhile(second);

@@ -41,7 +41,7 @@ fn refusal(shard: &mut Member, id: u128, lines: &[&str]) -> Option<CmdError> {
 
 /// Commits a lock, and returns whether all its commands have succeeded.
 fn commits(shard: &mut Member, id: u128) -> bool {
-    let decision = Decision { revision: 1, now_ms: shard.now_ms, ..Decision::default() };
+    let decision = Decision { revision: 1, time: shard.now_ms, ..Decision::default() };
     let reply = StepReply::decode(apply(shard, &Step::Commit(id, decision)));
     let StepReply::Committed(_, replies) = reply else { panic!("{reply:?}") };
     !replies.windows(2).any(|pair| pair == b"\n-")

@@ -224,7 +224,7 @@ fn a_key_that_exists_only_on_the_coordinator_has_changed() {
         let lock = ShardLock { slots: Some(vec![slot_of(key)]), gathers: true, part: &part, ..ShardLock::default() };
         apply(shard, Step::TakeLock(9, lock, Vec::new()).encode());
     }
-    let proposed = Decision { participants: vec![2], revision: 100, now_ms: owner.now_ms, ..Decision::default() };
+    let proposed = Decision { participants: vec![2], revision: 100, time: owner.now_ms, ..Decision::default() };
     let reply = StepReply::decode(apply(&mut coordinator, Step::Decide(9, proposed, Vec::new()).encode()));
     let StepReply::Committed(decision, _) = reply else { panic!("{reply:?}") };
     apply(&mut owner, Step::Commit(9, decision).encode());

@@ -179,8 +179,8 @@ impl KeyspaceState {
             self.view.now_ms = self.stamped.ms;
             self.view.script_us = 0;
 
-            // A site and a link keep expired keys, which now exist again without a write.
-            if self.sites.is_some() || self.follows() {
+            // Retained keys now exist again without a write.
+            if self.retains_expired_keys() {
                 self.end_marks_in(ALL_BUCKETS);
             }
         }

@@ -52,9 +52,9 @@ impl Keyspace {
         self.state.script_use.definitions().count > 0
     }
 
-    /// The era, if expired keys can come back with the next one: a site and a link keep them for later writes.
+    /// The era, if expired keys can come back with the next one.
     fn era_of_hidden_keys(&self) -> u16 {
-        if self.sites.is_some() || self.follows() { self.era } else { 0 }
+        if self.retains_expired_keys() { self.era } else { 0 }
     }
 
     /// Whether [`Keyspace::take_index_changes`] would return any change.

@@ -39,8 +39,8 @@ impl KeyspaceState {
         self.settings.set_pause(pause);
     }
 
-    /// Whether expired keys must stay. They go all the same if the shard's time has to go back. That time stands still
-    /// until they are gone, so the pause would not end.
+    /// Whether expired keys must stay. A shard whose time has to go back removes them even during a pause, because its
+    /// time stands still until then, and the pause would never end.
     pub(super) fn pause_keeps_keys(&self) -> bool {
         self.settings.pause().is_some() && self.stamped.era <= self.era
     }

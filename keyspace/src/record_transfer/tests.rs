@@ -85,7 +85,7 @@ impl World {
             let StepReply::Granted { clocks, .. } = StepReply::decode(self.apply(*shard, &lock.encode())) else {
                 break;
             };
-            (decision.revision, decision.now_ms, covered) = (decision.revision.max(clocks[0]), clocks[1], covered + 1);
+            (decision.revision, decision.time, covered) = (decision.revision.max(clocks[0]), clocks[1], covered + 1);
         }
         let end = if covered == parts.len() { Step::Commit(id, decision) } else { Step::Abort(id) };
         self.commits.extend(parts.iter().map(|(shard, ..)| (*shard, end.encode())));

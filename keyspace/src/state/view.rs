@@ -313,7 +313,12 @@ impl View {
         self.now_ms
     }
 
-    /// That time with its era.
+    /// Whether expired keys may stay for later writes of other sites or of a link. They come back if the time goes back.
+    pub(crate) fn retains_expired_keys(&self) -> bool {
+        self.sites.is_some() || self.follows()
+    }
+
+    /// The time of the view with its era.
     pub fn time(&self) -> ShardTime {
         ShardTime { era: self.era, ms: self.now_ms }
     }

@@ -183,12 +183,6 @@ impl Group {
         }
     }
 
-    /// Returns an index that includes every write that any client may have seen, if this member holds the lease.
-    /// Another member serves linearizable reads once it has [applied](Group::until_applied) it.
-    pub fn leased_index(&self) -> Option<u64> {
-        self.visible_index().filter(|_| self.lease_ready())
-    }
-
     /// Returns an index that includes every write that a read on this member may have seen. It does not check the
     /// leadership.
     pub fn visible_index(&self) -> Option<u64> {
@@ -214,14 +208,14 @@ impl Group {
             == Some(true)
     }
 
-    /// Like [`Group::read_index`], but also returns as soon as this member holds the lease.
-    pub async fn lease_or_read_index(&self) -> Result<(), ReadError> {
-        let Some(replica) = self.handle.replica() else { return self.read_index().await };
+    /// Like [`Group::confirm_leadership`], but also returns as soon as this member holds the lease.
+    pub async fn lease_or_confirmation(&self) -> Result<(), ReadError> {
+        let Some(replica) = self.handle.replica() else { return self.confirm_leadership().await };
         let lease = &replica.consensus.lease;
         tokio::select! {
             biased;
             () = lease.extended.until(|| lease.covers_read() && !replica.consensus.is_damaged()) => Ok(()),
-            passed = self.read_index() => passed,
+            confirmed = self.confirm_leadership() => confirmed,
         }
     }
 

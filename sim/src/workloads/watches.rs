@@ -63,7 +63,7 @@ impl Watcher {
     }
 
     async fn swap_twice(&mut self) -> Option<Result<(), String>> {
-        // Whoever else swaps, one of the two databases has this key. So each swap changes it.
+        // Other clients swap too, but one of the two databases always has this key. So each swap changes it.
         let key = format!("swapped{}", self.watching.number);
         self.change(&format!("SET {key} x")).await?;
         self.must_notice(&key, "SWAPDB 5 6; SWAPDB 5 6").await

@@ -170,7 +170,7 @@ impl KeyspaceState {
         self.decided_revision = Some(decision.revision);
 
         // The shard may have gone back to a new era since its lock.
-        let decided = ShardTime::decode(decision.now_ms, self.level);
+        let decided = ShardTime::decode(decision.time, self.level);
         let now_ms = if decided.era == self.era { decided.ms } else { self.now_ms };
         std::mem::replace(&mut self.now_ms, now_ms)
     }

@@ -68,7 +68,7 @@ pub struct Decision {
     pub revision: u64,
     /// The latest time at which one was. All parts run at this time, so that they agree on what has expired. It
     /// includes its era ([`ShardTime::encode`](crate::ShardTime::encode)).
-    pub now_ms: u64,
+    pub time: u64,
     /// If the coordinator has run all commands: the keys of other shards that they have changed.
     pub changes: Bytes,
 }
@@ -139,14 +139,15 @@ impl<'a> ShardLock<'a> {
 impl Decision {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         wire::put_len(out, self.participants.len());
-        self.participants.iter().chain([&self.revision, &self.now_ms]).for_each(|field| wire::put_u64(out, *field));
+        self.participants.iter().chain([&self.revision, &self.time]).for_each(|field| wire::put_u64(out, *field));
         wire::put_bytes(out, &self.changes);
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Corrupt> {
         let participants = (0..reader.count(1)?).map(|_| reader.u64()).collect::<Result<_, _>>()?;
-        let (revision, now_ms) = (reader.u64()?, reader.u64()?);
-        Ok(Self { participants, revision, now_ms, changes: Bytes::copy_from_slice(reader.bytes()?) })
+        let revision = reader.u64()?;
+        let time = reader.u64()?;
+        Ok(Self { participants, revision, time, changes: Bytes::copy_from_slice(reader.bytes()?) })
     }
 }
 

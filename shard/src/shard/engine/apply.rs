@@ -13,6 +13,7 @@
 //! Invariant: no read sees the state of an entry that has failed halfway.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -89,7 +90,7 @@ impl Engine {
             owner: self.calls.owner(),
             awaits: Some(&awaits),
             show: Some(&self.show),
-            index: self.entry_index.load(Ordering::Relaxed),
+            index: self.entry_index.load(Relaxed),
             ..asked
         };
 

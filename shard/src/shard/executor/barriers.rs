@@ -30,7 +30,7 @@ impl Executor {
     pub(super) async fn confirm_leadership<T>(&self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
         match mode {
             ReadMode::Lease if self.group.lease_ready() => None,
-            ReadMode::Lease => Box::pin(self.confirm(self.group.lease_or_read_index(), deadline)).await,
+            ReadMode::Lease => Box::pin(self.confirm(self.group.lease_or_confirmation(), deadline)).await,
             _ => Box::pin(self.confirm(self.group.confirm_leadership(), deadline)).await,
         }
     }

@@ -144,9 +144,7 @@ impl Executor {
         if let Some(failure) = self.confirm_leadership(reads.mode, deadline).await {
             return Some(failure);
         }
-        if reads.mode == ReadMode::Quorum {
-            self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
-        }
+        self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
 
         // The leadership was confirmed after the reads arrived, so no lease needs to last until they have run.
         match self.read_quickly(reads, |moment| moment.hidden() == 0 && self.group.is_leader()) {
@@ -157,9 +155,7 @@ impl Executor {
 
         // `fresh` passes a barrier, and commits the expiry of hidden keys. It may run the reads twice.
         let mark = reads.out.mark();
-        let began = Instant::now();
         let look = |mut moment: Moment| {
-            self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
             reads.out.truncate(mark);
             let answered = self.run_reads(reads, &mut moment);
             ready((answered, moment))

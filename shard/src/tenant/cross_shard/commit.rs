@@ -214,7 +214,7 @@ impl<'a> Transaction<'a> {
         }
 
         // A key has expired since its lock has checked it. The next attempt checks it again.
-        if locked.now_ms >= locked.valid_until_ms {
+        if locked.time >= locked.valid_until {
             return Err(ExecError::NotDone(Refusal::Locked));
         }
 
@@ -257,8 +257,8 @@ impl<'a> Transaction<'a> {
         let lock = |part| self.lock_part(locked.id, part, tactics.lifetime_ms, tactics.precedence(part, round));
         let mut replies = Vec::with_capacity(round.len());
         for reply in join_all(round.iter().map(lock).collect::<Vec<_>>()).await {
-            replies.push(reply.map(|(reply, valid_until_ms)| {
-                locked.valid_until_ms = locked.valid_until_ms.min(valid_until_ms);
+            replies.push(reply.map(|(reply, valid_until)| {
+                locked.valid_until = locked.valid_until.min(valid_until);
                 reply
             }));
         }
@@ -321,8 +321,8 @@ impl<'a> Transaction<'a> {
         grants: &mut Grants,
         locked: &mut Locked,
     ) -> Result<Verdict, ExecError> {
-        let (now_ms, buckets, values) = match reply {
-            StepReply::Granted { clocks: [_revision, now_ms], buckets, values } => (now_ms, buckets, values),
+        let (time, buckets, values) = match reply {
+            StepReply::Granted { clocks: [_revision, time], buckets, values } => (time, buckets, values),
             StepReply::Refused(reply) => return Ok(Verdict::Refuse(reply)),
             StepReply::TooLarge(stored_bytes) => {
                 self.note_uncopied_values(part, stored_bytes);
@@ -333,10 +333,10 @@ impl<'a> Transaction<'a> {
 
         // Shards of different eras disagree on what has expired. The one that is behind follows in a moment.
         let era_of = |time| ShardTime::decode(time, level::ERAS).era;
-        if locked.now_ms > 0 && era_of(locked.now_ms) != era_of(now_ms) {
+        if locked.time > 0 && era_of(locked.time) != era_of(time) {
             return Err(ExecError::NotDone(Refusal::Locked));
         }
-        locked.now_ms = locked.now_ms.max(now_ms);
+        locked.time = locked.time.max(time);
 
         // The lock of a whole shard is granted whatever keys the part names, so this member checks who owns them.
         #[cfg(madsim)]
@@ -358,7 +358,7 @@ impl<'a> Transaction<'a> {
 /// The revision at which a shard has granted its lock; 0 after any other reply.
 fn granted_revision(reply: &Result<StepReply, ExecError>) -> u64 {
     match reply {
-        Ok(StepReply::Granted { clocks: [revision, _now_ms], .. }) => *revision,
+        Ok(StepReply::Granted { clocks: [revision, _time], .. }) => *revision,
         _ => 0,
     }
 }

@@ -31,9 +31,9 @@ pub(crate) struct Locked {
     pub(crate) shards: Vec<LockedShard>,
     /// The latest time at which a lock was granted. All parts run at this time. Like the next one, it includes its era
     /// ([`ShardTime::encode`](quorate_keyspace::ShardTime::encode)).
-    pub(super) now_ms: u64,
+    pub(super) time: u64,
     /// The time at which the first key expires on which the checks of a lock rely, such as a watched one.
-    pub(super) valid_until_ms: u64,
+    pub(super) valid_until: u64,
     /// The copies of the other shards' values, if the coordinator runs all commands.
     pub(super) values: Vec<Bytes>,
     /// See [`Plan::reads_remotely`](super::plan::Plan::reads_remotely).
@@ -59,7 +59,7 @@ impl Locked {
     /// A new attempt of a transaction, without locks. `engine` provides the randomness for its id.
     pub(super) fn none(engine: &Engine, reads_remotely: bool, client: Option<u64>) -> Self {
         let id = u128::from(engine.random()) << 64 | u128::from(engine.random());
-        Self { id, shards: Vec::new(), now_ms: 0, valid_until_ms: u64::MAX, values: Vec::new(), reads_remotely, client }
+        Self { id, shards: Vec::new(), time: 0, valid_until: u64::MAX, values: Vec::new(), reads_remotely, client }
     }
 
     /// Commits the transaction, and returns the reply to each part. `None` if it was aborted because it took too long.
@@ -72,7 +72,7 @@ impl Locked {
         let proposed = Decision {
             participants: participants.iter().map(LockedShard::id).collect(),
             revision: shards.iter().map(|locked| locked.revision).max().unwrap_or(0),
-            now_ms: self.now_ms,
+            time: self.time,
             changes: Bytes::new(),
         };
         let decide = Step::Decide(self.id, proposed, self.values.iter().map(|values| &values[..]).collect());

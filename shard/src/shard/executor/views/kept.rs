@@ -38,9 +38,9 @@ pub(super) struct KeptView {
 /// Which changes make a view outdated.
 #[derive(Clone, Copy)]
 pub(super) enum Scope {
-    /// Those of any key.
+    /// A change of any key.
     Keys,
-    /// Those that concern an index. The view has this [version](Engine::documents_version).
+    /// A change that concerns an index. The view has this [version](Engine::documents_version).
     Documents(u64),
     /// None, because the view is only for queries, and has none of their indexes.
     Nothing,
