@@ -155,6 +155,7 @@ impl Changes {
                 take(wanted)?;
             }
             if wanted.len() < records.len() && chain.index() < end {
+                self.check_time_is_unique(index, end)?;
                 break;
             }
         }
@@ -167,6 +168,29 @@ impl Changes {
                  the changes that 'quorate backup list' shows for it"
             ),
         }
+    }
+
+    /// Fails if the time has gone back after entry `stop`, so that `--until` also names a later entry up to `end`.
+    fn check_time_is_unique(&self, stop: u64, end: u64) -> anyhow::Result<()> {
+        let Until::Time(_) = self.until else { return Ok(()) };
+
+        let mut after = stop;
+        let mut later_stop = None;
+        // A restore could not pass a gap or damage anyway, and they must not prevent one that stops earlier.
+        while let Ok(records) = self.store.read(self.start.series, after)
+            && let Some(last) = records.last()
+        {
+            let is_wanted = |record: &&Record| record.index <= end && self.until.includes(record.index, record.time_ms);
+            later_stop = records.iter().rfind(is_wanted).map(|record| record.index).or(later_stop);
+            after = last.index;
+        }
+
+        let Some(later_stop) = later_stop else { return Ok(()) };
+        bail!(
+            "the cluster's time has gone back, so it has passed --until both after entry {stop} and after entry \
+             {later_stop}; nothing was changed. Pass --until {later_stop} if the clocks were ahead in between, or \
+             --until {stop} if they were behind"
+        )
     }
 
     /// Fails unless the restore may end with the last record, that of entry `index`.
