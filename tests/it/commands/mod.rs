@@ -5,6 +5,7 @@ mod compat;
 mod disabled_commands;
 mod documents;
 mod event_streams;
+mod expiry;
 mod idempotency;
 mod migrate;
 mod notifications;

@@ -63,13 +63,14 @@ impl Executor {
     /// moment that it has used.
     ///
     /// If `look` has hidden keys (`expiry.rs`), this advances group time, and runs `look` again with the time of the
-    /// last applied entry. Only a later time than that can hide a key, so a third run is never needed.
+    /// last applied entry. A key that is hidden then has expired for good, even if it still waits for its removal.
     pub(super) async fn fresh<T, F: Future<Output = (T, Moment)>>(
         &self,
         deadline: Instant,
         mut look: impl FnMut(Moment) -> F,
     ) -> Attempt<T> {
         let mut moment = self.engine.moment();
+        let mut has_advanced_time = false;
         loop {
             if let Some(failure) = self.barrier(deadline).await {
                 return failure;
@@ -86,7 +87,7 @@ impl Executor {
                 Some(Obstacle::Locked) => return Attempt::Again,
                 None => {}
             }
-            if used.hidden() == 0 {
+            if used.hidden() == 0 || has_advanced_time {
                 self.count(&used);
                 return Attempt::Done(Ok(found));
             }
@@ -95,6 +96,7 @@ impl Executor {
                 return failure;
             }
             moment = self.engine.applied_moment();
+            has_advanced_time = true;
         }
     }
 }
