@@ -169,6 +169,11 @@ impl<'a> WriteCx<'a> {
         self.state.dbs.len() as u16
     }
 
+    /// The number of [marks of watched keys](crate::state::watch_marks), which a swap of databases visits.
+    pub(crate) fn watch_marks(&self) -> usize {
+        self.state.watch_marks()
+    }
+
     /// Whether a script calls the command.
     pub(crate) fn in_script(&self) -> bool {
         self.state.account.in_script

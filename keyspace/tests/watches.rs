@@ -160,15 +160,29 @@ fn a_mark_lasts_until_its_last_watcher_releases_it() {
     assert_eq!(member.keyspace.watch_marks(), 0);
 }
 
-#[test]
-fn marks_that_nobody_releases_are_limited() {
+fn member_with_marks(count: usize) -> Member {
     let mut member = Member::newest();
-    let keys = Vec::from_iter((0..MOST_WATCH_MARKS + 100).map(usize::to_le_bytes));
+    let keys = Vec::from_iter((0..count).map(usize::to_le_bytes));
     apply(&mut member, WatchStep::Mark(keys.iter().map(|key| (0, &key[..])).collect()).encode());
+    member
+}
 
-    let newest = watch(&mut member, "v");
+#[test]
+fn marks_that_nobody_releases_are_limited_and_make_room_for_new_ones() {
+    let mut member = member_with_marks(MOST_WATCH_MARKS + 100);
+    let newer = Vec::from_iter((0..4000).map(|key| watch(&mut member, &format!("new:{key}"))));
     assert_eq!(member.keyspace.watch_marks(), MOST_WATCH_MARKS);
-    assert!(runs(&mut member, &newest));
+    assert!(newer.iter().all(|watch| runs(&mut member, watch)));
+}
+
+#[test]
+fn a_script_pays_for_the_marks_that_its_swaps_visit() {
+    let swaps = "EVAL \"for i = 1, 200 do redis.call('SWAPDB', 0, 1) end return 1\" 0";
+    for (marks, is_allowed) in [(0, true), (2000, false)] {
+        let mut member = member_with_marks(marks);
+        member.set("script-work-limit", 20);
+        assert_eq!(member.run(swaps).starts_with('-'), !is_allowed, "with {marks} marks");
+    }
 }
 
 #[test]

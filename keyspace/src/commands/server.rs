@@ -65,7 +65,11 @@ fn swapdb(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
     let within = |n: i32| u16::try_from(n).ok().filter(|n| *n < cx.databases()).ok_or(CmdError::DB_RANGE);
     let (one, other) = (within(one)?, within(other)?);
     if one != other {
+        // A swap visits all marks of watched keys for each database.
+        let visits = 2 * cx.watch_marks();
+        out.meter().charge_each(visits, cost::VISIT)?;
         cx.swap_dbs(one, other);
+        cx.charge_spent_work(visits as u64, out.meter());
         record_kept_keys(cx, args, &[&[one, other]]);
     }
     out.ok();

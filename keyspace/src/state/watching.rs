@@ -7,6 +7,9 @@ use crate::state::view::View;
 use crate::state::watch_marks::{MOST_WATCH_MARKS, Mark, MarkName, WatchMarks};
 use crate::trie::Keyed;
 
+/// At the limit, the oldest of this many marks ends. Part of the replicated rules.
+const SAMPLED_MARKS: usize = 8;
+
 impl View {
     /// The number of missing keys that clients watch, and of databases that were replaced.
     pub fn watch_marks(&self) -> usize {
@@ -26,7 +29,7 @@ impl View {
     /// Adds a watcher to the mark of a missing key, and returns the mark's revision.
     pub(crate) fn hold_mark(&mut self, name: MarkName) -> u64 {
         let mark = self.watch_marks.mark(&self.hasher, name).unwrap_or_else(|| {
-            self.make_room_for_mark();
+            self.make_room_for_mark(&name.key());
             Mark { since: self.revision, watchers: 0 }
         });
         self.put_mark(name, Mark { watchers: mark.watchers.saturating_add(1), ..mark });
@@ -91,22 +94,23 @@ impl View {
             // Both shards have an item for a database that was replaced, and the later one counts.
             let own = self.watch_marks.item(&self.hasher, item.key());
             if own.is_none_or(|own| own.revision() < item.revision()) {
-                self.make_room_for_mark();
+                self.make_room_for_mark(item.key());
                 self.watch_marks.insert(&self.hasher, item, self.revision);
             }
         }
     }
 
-    /// At the limit, ends an arbitrary mark. The marks that dead members have left are as likely to go as any other.
-    fn make_room_for_mark(&mut self) {
+    /// At the limit, ends an old mark near the item with this key. So the marks that dead members have left go first.
+    fn make_room_for_mark(&mut self, key: &[u8]) {
         let items = &self.watch_marks.items;
         if items.len() < MOST_WATCH_MARKS {
             return;
         }
 
-        let from = self.hasher.hash(&self.revision.to_le_bytes());
-        let victim = items.iter_from(from).chain(items.iter()).find_map(|(_, item)| MarkName::of_item(item));
-        if let Some(victim) = victim {
+        let nearby = items.iter_from(self.hasher.hash(key)).chain(items.iter());
+        let samples = nearby.filter_map(|(_, item)| MarkName::of_item(item)).take(SAMPLED_MARKS);
+        let oldest = samples.min_by_key(|name| self.watch_marks.mark(&self.hasher, *name).map(|mark| mark.since));
+        if let Some(victim) = oldest {
             self.end_mark(victim);
         }
     }
