@@ -21,7 +21,7 @@
 //! |---|---|
 //! | another transaction keeps a lock | the next attempt locks in an order that avoids a deadlock |
 //! | a shard does not answer a lock | the next attempt is the same |
-//! | the coordinator's lock has ended before the decision | the next attempt doubles the lifetime |
+//! | the coordinator's lock has ended before the decision | the next one has twice the lifetime, and this one's duration |
 //! | a shard refuses its part, or the copies are too large | the caller gets [`Ended::Refused`] |
 //! | buckets have moved | the caller gets [`ExecError::MOVED`], and needs new routes |
 //! | the coordinator does not answer the decision | the caller gets [`ExecError::Unknown`] |
@@ -89,7 +89,7 @@ pub(super) struct Attempt {
     pub(super) conflicts: u32,
     /// How often the lifetime of its locks is doubled.
     pub(super) doublings: u32,
-    /// Additional lifetime, for the caller's work between the locks and the decision.
+    /// Additional lifetime, for slow trials, or for the caller's work between the locks and the decision.
     pub(super) extra_ms: u64,
 }
 
@@ -143,6 +143,7 @@ impl<'a> Transaction<'a> {
     pub(super) async fn run(&self, deadline: Instant) -> Result<Ended, ExecError> {
         let mut attempt = Attempt::default();
         loop {
+            let began = Instant::now();
             let locked = match self.lock(&mut attempt, deadline).await {
                 Ok(Locking::Held(locked)) => locked,
                 Ok(Locking::Refused(reply)) => return Ok(Ended::Refused(reply)),
@@ -161,6 +162,8 @@ impl<'a> Transaction<'a> {
                 return Err(ExecError::NotDone(Refusal::TooSlow));
             }
             attempt.doublings += 1;
+            // Each lock runs its part in a trial, which will take as long again.
+            attempt.extra_ms = began.elapsed().as_millis() as u64;
         }
     }
 
