@@ -2,12 +2,15 @@
 
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::base::pause::{PauseChange, PauseKind, REQUEST};
+use quorate_keyspace::sites::PAGE_BYTES;
 use quorate_keyspace::{
     Keyspace, LEVEL, ShardTime, Stamp, UnitKind, encode_entry_at, encode_expire_unit, encode_setting_unit, level,
 };
 
 use crate::common::{Member, shown};
 use crate::formats::golden;
+use crate::moves::{adopt, release, shards};
+use crate::sites::{send, sites};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -49,18 +52,19 @@ fn shard_ahead(expired_keys: usize) -> Member {
 #[test]
 fn time_goes_back_once_the_expired_keys_are_removed() {
     let mut member = shard_ahead(1500);
-    run_at(&mut member, CORRECTED, "SET other v");
+    let for_an_hour = format!("SET hour v PXAT {}", NOW_MS + HOUR_MS);
+    assert_eq!(run_at(&mut member, CORRECTED, &for_an_hour), "-PAUSED");
     assert_eq!(member.keyspace.time(), AHEAD, "only an expire unit goes back");
     expire_at(&mut member, CORRECTED, 200);
     assert_eq!(member.keyspace.time(), AHEAD, "too many keys are left");
     expire_at(&mut member, CORRECTED, 500);
     assert_eq!(member.keyspace.time(), CORRECTED);
 
-    assert_eq!(member.keyspace.keys(), 3);
+    assert_eq!(member.keyspace.keys(), 2);
     assert_eq!(run_at(&mut member, CORRECTED, "HLEN hash"), r":1\r\n");
     assert_eq!(run_at(&mut member, CORRECTED, "TTL week"), r":604799\r\n");
     assert!(run_at(&mut member, CORRECTED, "EVAL \"return redis.call('TIME')[1]\" 0").contains("1800000001"));
-    run_at(&mut member, CORRECTED, &format!("SET hour v PXAT {}", NOW_MS + HOUR_MS));
+    run_at(&mut member, CORRECTED, &for_an_hour);
     assert_eq!(run_at(&mut member, CORRECTED, "TTL hour"), r":3599\r\n");
 }
 
@@ -98,6 +102,37 @@ fn a_pause_neither_keeps_the_time_ahead_nor_lasts_longer() {
     assert_eq!(member.keyspace.time(), CORRECTED);
     assert_eq!(run_at(&mut member, ShardTime { ms: CORRECTED.ms + 5000, ..CORRECTED }, "SET k v"), "-PAUSED");
     assert_eq!(run_at(&mut member, ShardTime { ms: CORRECTED.ms + 5001, ..CORRECTED }, "SET k v"), "+OK\\r\\n");
+}
+
+#[test]
+fn a_shard_adopts_no_keys_until_its_own_time_has_gone_back() {
+    let (mut source, mut target) = shards();
+    for shard in [&mut source, &mut target] {
+        expire_at(shard, AHEAD, 0);
+    }
+    expire_at(&mut source, CORRECTED, 0);
+    run_at(&mut source, CORRECTED, "SET a v EX 60");
+    release(&mut source);
+
+    adopt(&source, &mut target);
+    expire_at(&mut target, CORRECTED, 0);
+    adopt(&source, &mut target);
+    assert_eq!(run_at(&mut target, CORRECTED, "TTL a"), r":60\r\n");
+}
+
+#[test]
+fn a_site_shares_its_acknowledgements_after_its_time_has_gone_back() {
+    let [mut first, mut second] = sites();
+    run_at(&mut first, AHEAD, "XGROUP CREATE q g 0 MKSTREAM");
+    for (time, id) in [(AHEAD, 1), (CORRECTED, 2)] {
+        expire_at(&mut first, time, 0);
+        run_at(&mut first, time, &format!("XADD q {id}-* f v"));
+        assert!(run_at(&mut first, time, "XREADGROUP GROUP g c NOACK STREAMS q >").contains(&format!("{id}-")));
+    }
+
+    send(&first, &mut second, PAGE_BYTES);
+    assert_eq!(run_at(&mut second, RIGHT, "XLEN q"), r":2\r\n");
+    assert_eq!(run_at(&mut second, RIGHT, "XREADGROUP GROUP g c STREAMS q >"), r"*-1\r\n");
 }
 
 #[test]

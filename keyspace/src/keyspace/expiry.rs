@@ -29,8 +29,8 @@ use crate::trie::Keyed;
 /// The number of elements that each mention of a key in an expire unit removes. Part of the replicated rules: members
 /// that removed more or fewer would diverge.
 const EXPIRE_ELEMENTS: usize = 128;
-/// Before the time goes back, an expire unit removes up to this many keys that it does not list. Clients may keep
-/// writing keys that are due at once, so the leader's list alone might never be complete. Part of the replicated rules.
+/// Before the time goes back, an expire unit removes up to this many keys that it does not list. A move or a
+/// transaction may still bring due keys, so the leader's list alone may be incomplete. Part of the replicated rules.
 const UNLISTED_KEYS: usize = 1000;
 
 impl Keyspace {
@@ -110,6 +110,12 @@ impl KeyspaceState {
         }
     }
 
+    /// Whether the entry is from a later era, which the shard has not entered yet.
+    #[inline]
+    pub(super) fn must_go_back(&self) -> bool {
+        self.stamped.era > self.era
+    }
+
     /// The due keys of the first `databases` databases, and the due records of idempotency keys. See [`Keyspace::due`].
     fn expired_keys_in(&self, databases: u16, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
         let horizon_ms = self.horizon_ms(now_ms);
@@ -182,6 +188,9 @@ impl KeyspaceState {
             // Retained keys now exist again without a write.
             if self.retains_expired_keys() {
                 self.end_marks_in(ALL_BUCKETS);
+                for db in 0..self.databases() {
+                    self.effects.database_changed(db);
+                }
             }
         }
     }
@@ -195,7 +204,7 @@ impl KeyspaceState {
         while let Some((db, key)) = keys.next_key()? {
             removed += i64::from(self.expire_key(db, key, horizon_ms));
         }
-        if self.stamped.era > self.era {
+        if self.must_go_back() {
             self.enter_stamped_era(horizon_ms);
         }
 

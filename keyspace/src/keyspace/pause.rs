@@ -4,6 +4,9 @@
 //! its way when the pause begins. So the shard also rejects such units, and their sessions then wait and send them
 //! again. `expiry.rs` and `eviction.rs` remove no key meanwhile.
 //!
+//! A shard delays writes in the same way while its time has to go back. They would get their deadlines from the wrong
+//! time, or expire at once.
+//!
 //! Invariant: the first entry after the end of a pause removes it from the state. So all units of an entry, and all
 //! steps of a cross-shard transaction, need only ask whether the state has a pause.
 
@@ -42,7 +45,7 @@ impl KeyspaceState {
     /// Whether expired keys must stay. A shard whose time has to go back removes them even during a pause, because its
     /// time stands still until then, and the pause would never end.
     pub(super) fn pause_keeps_keys(&self) -> bool {
-        self.settings.pause().is_some() && self.stamped.era <= self.era
+        self.settings.pause().is_some() && !self.must_go_back()
     }
 
     /// Like [`Self::pause_keeps_keys`], for an entry at a later time.
@@ -53,9 +56,10 @@ impl KeyspaceState {
     /// Returns true, and writes the rejection, if a pause delays the unit.
     #[inline]
     pub(super) fn rejects_for_pause(&self, unit: &Unit<'_>, out: &mut ReplyBuf) -> Result<bool, Corrupt> {
-        let Some(pause) = self.settings.pause() else { return Ok(false) };
+        let of_clients = self.settings.pause().map(|pause| pause.kind);
+        let Some(kind) = of_clients.or(self.must_go_back().then_some(PauseKind::Write)) else { return Ok(false) };
 
-        let is_delayed = self.is_delayed(unit, pause.kind)?;
+        let is_delayed = self.is_delayed(unit, kind)?;
         if is_delayed {
             // The buffer still has the bound of the previous unit.
             out.bound(usize::MAX);

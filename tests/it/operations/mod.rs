@@ -10,3 +10,4 @@ mod settings_route;
 mod slow_requests;
 mod supervisor;
 mod troubles;
+mod wrong_clocks;

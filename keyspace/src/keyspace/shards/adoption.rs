@@ -51,6 +51,17 @@ impl Keyspace {
 }
 
 impl KeyspaceState {
+    /// Whether an adoption has to be proposed again later.
+    pub(super) fn delays(&self, adoption: &Adoption<'_>) -> bool {
+        // The source may have run its own part of a transaction that has locked this whole shard. If this shard adopted
+        // the buckets now, its part would run on their keys a second time.
+        let is_locked = self.locks.whole.is_some();
+        // Until this shard's time has gone back too, it would expire the keys early.
+        let is_in_earlier_era = self.era < ShardClocks::from_array(adoption.clocks).time(self.level).era;
+
+        adoption.number > self.layout.moves && (is_locked || is_in_earlier_era)
+    }
+
     /// Takes over the buckets of a move, unless the step is repeated.
     pub(super) fn adopt(&mut self, adoption: Adoption<'_>) -> Result<(), Corrupt> {
         if adoption.number <= self.layout.moves {

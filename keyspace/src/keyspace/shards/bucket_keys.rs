@@ -5,6 +5,7 @@
 //! visited, for their index. All lists here have one [`MovedKeys`] for each database, and a last one for those records.
 
 use crate::base::buckets::Buckets;
+use crate::base::level::Level;
 use crate::base::mutant;
 use crate::base::time::ShardTime;
 use crate::state::keyspace_state::KeyspaceState;
@@ -30,6 +31,10 @@ impl ShardClocks {
     /// Reads the form that an adoption has.
     pub(super) fn from_array([revision, time, script_us]: [u64; 3]) -> Self {
         Self { revision, time, script_us }
+    }
+
+    pub(super) fn time(self, level: Level) -> ShardTime {
+        ShardTime::decode(self.time, level)
     }
 
     pub(super) fn to_array(self) -> [u64; 3] {
@@ -70,7 +75,7 @@ impl KeyspaceState {
         let view = &mut self.view;
         let source_revision = if mutant!(RevisionKeptInMove) { 0 } else { source.revision };
         view.revision = view.revision.max(source_revision) + 1;
-        let source_time = ShardTime::decode(source.time, view.level);
+        let source_time = source.time(view.level);
         if source_time.era == view.era {
             view.now_ms = view.now_ms.max(source_time.ms);
             view.script_us = view.script_us.max(source.script_us);

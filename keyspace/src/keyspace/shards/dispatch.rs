@@ -53,11 +53,7 @@ impl KeyspaceState {
                 out.ok();
             }
             Step::Release(outgoing) => self.begin_release(outgoing, out)?,
-            // A transaction has locked this whole shard. The source may have run its own part of that transaction
-            // already. If this shard adopted the buckets now, its part would run on their keys a second time.
-            Step::Adopt(adoption) if self.locks.whole.is_some() && adoption.number > self.layout.moves => {
-                Obstacle::Locked.put(out);
-            }
+            Step::Adopt(adoption) if self.delays(&adoption) => Obstacle::Locked.put(out),
             Step::Adopt(adoption) => {
                 self.adopt(adoption)?;
                 out.ok();

@@ -99,6 +99,8 @@ pub(crate) struct Shadow<'a> {
     is_copy: bool,
     /// Whether writes leave traces, and the increments of fields have times.
     keeps_times: bool,
+    /// Whether a site's time can go back.
+    pub(super) has_eras: bool,
     /// Whether a cell with data was written or incremented.
     has_written: bool,
     /// Whether the key has all writes of a site up to one of its revisions.
@@ -128,6 +130,7 @@ impl<'a> Shadow<'a> {
             encoding: Encoding::at(level),
             is_copy,
             keeps_times: level >= level::LATE_WRITES,
+            has_eras: level >= level::ERAS,
             has_written: false,
             has_all_before,
             due: NEVER,

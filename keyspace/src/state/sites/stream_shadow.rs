@@ -85,6 +85,7 @@ impl Shadow<'_> {
             self.work += 1;
             // A round of several pages can bring an entry before an earlier one of the same site.
             if (self.has_all_before)(site, revision) || mutant!(IncompleteRoundAcknowledged) {
+                let mark = if self.has_eras { acks.in_order(site, mark) } else { mark };
                 acks.advance(site, mark);
             }
         }

@@ -130,6 +130,12 @@ impl Acks {
         *known = mark.max(*known);
     }
 
+    /// The mark for an entry of a site. A higher id follows the known mark even if the site's time has gone back.
+    pub(crate) fn in_order(&self, site: u16, entry: Mark) -> Mark {
+        let earlier = self.marks.get(&site).filter(|known| known.id < entry.id);
+        earlier.map_or(entry, |earlier| Mark { time_ms: entry.time_ms.max(earlier.time_ms), ..entry })
+    }
+
     /// Combines concurrent writes. If two sites have created the group, it begins at the lower id.
     pub(crate) fn join(mut self, other: Self) -> Self {
         if self.epoch != other.epoch {
