@@ -58,7 +58,7 @@ pub async fn queries_include_the_transactions_that_a_client_has_seen(s: Stage) -
     s.run.machines().iter().for_each(|machine| machine.sync_us.store(30_000, Relaxed));
 
     let keys = Vec::from_iter((0..12).map(|number| format!("part:{number}")));
-    for (round, watched) in keys.iter().enumerate() {
+    for (round, watched) in keys.iter().cycle().take(3 * keys.len()).enumerate() {
         let mut transaction = vec![command("MULTI")];
         transaction.extend(keys.iter().map(|key| command(&format!("HSET {key} round {round}"))));
         transaction.push(command("EXEC"));

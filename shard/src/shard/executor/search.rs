@@ -133,7 +133,7 @@ impl Searcher<'_> {
     pub(super) async fn prepare_query<T>(self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
         #[cfg(madsim)]
         if mutants::on(Mutant::QueryIgnoresLocks) {
-            return self.executor.barrier(deadline).await;
+            return self.executor.confirm_leadership(mode, deadline).await;
         }
         self.executor.pass_present_locks(mode, deadline).await
     }
