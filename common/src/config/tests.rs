@@ -441,9 +441,10 @@ fn the_settings_of_the_group_are_those_that_the_keyspace_knows() {
         assert!(keyspace.by_name(spec.name).is_some(), "the keyspace does not know {}", spec.name);
     }
     let settings = Settings::default();
-    // A new cluster stores this one for itself, so clients must not be able to set it.
-    assert!(settings.index(DEFAULT_REPORTED_VERSION).is_none());
-    for (name, number) in keyspace.all().filter(|(name, _)| *name != DEFAULT_REPORTED_VERSION) {
+    // The cluster stores these for itself, so clients must not be able to set them.
+    let internal = [DEFAULT_REPORTED_VERSION, quorate_keyspace::base::pause::STORED];
+    assert!(internal.iter().all(|name| settings.index(name).is_none()));
+    for (name, number) in keyspace.all().filter(|(name, _)| !internal.contains(name)) {
         assert!(
             settings.set_replicated(name, &settings.replicated_text(name, number)),
             "{name} is not replicated here"

@@ -6,7 +6,7 @@
 /// The name under which a unit carries a [`PauseChange`].
 pub const REQUEST: &str = "pause-clients";
 /// The name of the setting that holds the pause.
-pub(crate) const STORED: &str = "paused-until";
+pub const STORED: &str = "paused-until";
 
 /// The whole reply to a unit that has not run because of a pause. No reply of a command equals it, because those end
 /// with a newline.
