@@ -3,8 +3,10 @@
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::base::pause::{PauseChange, PauseKind, REQUEST};
 use quorate_keyspace::sites::PAGE_BYTES;
+use quorate_keyspace::steps::Step;
 use quorate_keyspace::{
-    Keyspace, LEVEL, ShardTime, Stamp, UnitKind, encode_entry_at, encode_expire_unit, encode_setting_unit, level,
+    Keyspace, LEVEL, Move, Parcel, ShardTime, Stamp, UnitKind, bucket_of, encode_entry_at, encode_expire_unit,
+    encode_setting_unit, level, slot_of,
 };
 
 use crate::common::{Member, shown};
@@ -105,19 +107,35 @@ fn a_pause_neither_keeps_the_time_ahead_nor_lasts_longer() {
 }
 
 #[test]
-fn a_shard_adopts_no_keys_until_its_own_time_has_gone_back() {
+fn a_shard_without_buckets_takes_the_time_of_a_later_era_with_its_first_keys() {
     let (mut source, mut target) = shards();
     for shard in [&mut source, &mut target] {
         expire_at(shard, AHEAD, 0);
     }
     expire_at(&mut source, CORRECTED, 0);
-    run_at(&mut source, CORRECTED, "SET a v EX 60");
     release(&mut source);
+    adopt(&source, &mut target);
+    assert_eq!(target.keyspace.time(), CORRECTED);
+}
 
-    adopt(&source, &mut target);
-    expire_at(&mut target, CORRECTED, 0);
-    adopt(&source, &mut target);
-    assert_eq!(run_at(&mut target, CORRECTED, "TTL a"), r":60\r\n");
+#[test]
+fn a_shard_with_buckets_adopts_no_keys_until_its_own_time_has_gone_back() {
+    let (mut home, mut other) = shards();
+    expire_at(&mut home, AHEAD, 0);
+    release(&mut home);
+    adopt(&home, &mut other);
+    home.apply(Step::Drop(1).encode());
+
+    expire_at(&mut other, CORRECTED, 0);
+    run_at(&mut other, CORRECTED, "SET a v EX 60");
+    other.apply(Step::Release(Move { number: 2, to: 1, buckets: bucket_of(slot_of(b"a")), is_first: false }).encode());
+    home.keyspace.offer(Parcel::of(2, &other.keyspace.released(2).unwrap()));
+    let adoption = Step::Adopt(other.keyspace.adoption(2, &mut Vec::new()).unwrap()).encode();
+
+    home.apply(adoption.clone());
+    expire_at(&mut home, CORRECTED, 0);
+    home.apply(adoption);
+    assert_eq!(run_at(&mut home, CORRECTED, "TTL a"), r":60\r\n");
 }
 
 #[test]

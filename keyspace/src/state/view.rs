@@ -313,7 +313,7 @@ impl View {
         self.now_ms
     }
 
-    /// Whether expired keys may stay for later writes of other sites or of a link. They come back if the time goes back.
+    /// Whether expired keys may stay for later writes of other sites or of a link. They return if the time goes back.
     pub(crate) fn retains_expired_keys(&self) -> bool {
         self.sites.is_some() || self.follows()
     }

@@ -57,7 +57,8 @@ impl KeyspaceState {
         // the buckets now, its part would run on their keys a second time.
         let is_locked = self.locks.whole.is_some();
         // Until this shard's time has gone back too, it would expire the keys early.
-        let is_in_earlier_era = self.era < ShardClocks::from_array(adoption.clocks).time(self.level).era;
+        let source_era = ShardClocks::from_array(adoption.clocks).time().era;
+        let is_in_earlier_era = self.era < source_era && !self.layout.is_vacant();
 
         adoption.number > self.layout.moves && (is_locked || is_in_earlier_era)
     }

@@ -5,9 +5,8 @@
 //! visited, for their index. All lists here have one [`MovedKeys`] for each database, and a last one for those records.
 
 use crate::base::buckets::Buckets;
-use crate::base::level::Level;
-use crate::base::mutant;
 use crate::base::time::ShardTime;
+use crate::base::{level, mutant};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shards::parcel::MovedKeys;
 use crate::state::view::View;
@@ -33,8 +32,9 @@ impl ShardClocks {
         Self { revision, time, script_us }
     }
 
-    pub(super) fn time(self, level: Level) -> ShardTime {
-        ShardTime::decode(self.time, level)
+    /// The source may have a higher feature level than its target. A time of a lower one reads the same.
+    pub(super) fn time(self) -> ShardTime {
+        ShardTime::decode(self.time, level::ERAS)
     }
 
     pub(super) fn to_array(self) -> [u64; 3] {
@@ -75,7 +75,13 @@ impl KeyspaceState {
         let view = &mut self.view;
         let source_revision = if mutant!(RevisionKeptInMove) { 0 } else { source.revision };
         view.revision = view.revision.max(source_revision) + 1;
-        let source_time = source.time(view.level);
+        let source_time = source.time();
+        // A shard without keys has none to remove before its time goes back.
+        if view.layout.is_vacant() && source_time.era > view.era {
+            view.era = source_time.era;
+            view.now_ms = 0;
+            view.script_us = 0;
+        }
         if source_time.era == view.era {
             view.now_ms = view.now_ms.max(source_time.ms);
             view.script_us = view.script_us.max(source.script_us);

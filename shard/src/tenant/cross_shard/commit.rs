@@ -21,7 +21,7 @@
 //! |---|---|
 //! | another transaction keeps a lock | the next attempt locks in an order that avoids a deadlock |
 //! | a shard does not answer a lock | the next attempt is the same |
-//! | the coordinator's lock has ended before the decision | the next one has twice the lifetime, and this one's duration |
+//! | the coordinator's lock has ended before the decision | the next attempt asks for a longer lifetime |
 //! | a shard refuses its part, or the copies are too large | the caller gets [`Ended::Refused`] |
 //! | buckets have moved | the caller gets [`ExecError::MOVED`], and needs new routes |
 //! | the coordinator does not answer the decision | the caller gets [`ExecError::Unknown`] |
