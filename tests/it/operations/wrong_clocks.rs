@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_testkit::backups::take;
-use quorate_testkit::cli::{refuses, run};
+use quorate_testkit::cli::{run, said};
 use quorate_testkit::replies::{has, ok};
 use quorate_testkit::tenants::{create, log_in, log_in_with};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 
 use crate::BINARY;
+use crate::common::quorate;
 
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
@@ -108,8 +109,7 @@ fn a_restore_asks_for_an_index_if_its_time_has_occurred_twice() {
     let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY));
     let clocks = Clocks::in_dir(cluster.root());
     clocks.start(&mut cluster.members[0]);
-    let member = &cluster.members[0];
-    let mut conn = member.conn();
+    let mut conn = cluster.members[0].conn();
     ok(&mut conn, "CONFIG SET change-log yes");
     ok(&mut conn, &format!("SET hour v EX {HOUR}"));
     let backup = cluster.root().join("backup");
@@ -121,10 +121,14 @@ fn a_restore_asks_for_an_index_if_its_time_has_occurred_twice() {
     clocks.set_ahead(0);
     wait_for_true_time(&mut conn, "corrected");
     let last = conn.info("replication", "change_log_index");
+    cluster.members[0].stop();
 
-    let changes = member.dir.join("changes");
-    let restore = format!("tenant restore copy {} --from default --changes {}", backup.display(), changes.display());
+    let paths = [backup, cluster.members[0].dir.join("changes"), cluster.root().join("restored")];
+    let [backup, changes, dir] = paths.each_ref().map(|path| path.to_str().unwrap());
+    let restore = |until: &str| quorate(&["restore", backup, "--changes", changes, "--dir", dir, "--until", until]);
     let in_an_hour = chrono::DateTime::from_timestamp((true_seconds() + HOUR).cast_signed(), 0).unwrap();
-    refuses(member, &format!("{restore} --until {}", in_an_hour.to_rfc3339()), &format!("Pass --until {last} if"));
-    run(member, &format!("{restore} --until {last}"));
+
+    let refused = restore(&in_an_hour.to_rfc3339());
+    assert!(!refused.status.success() && said(&refused).contains(&format!("Pass --until {last} if")), "{refused:?}");
+    assert!(restore(&last).status.success());
 }
