@@ -134,6 +134,10 @@ impl StateMachineAdapter {
         if self.given_up_index().is_some() {
             return Ok(Rebuilt::Unusable);
         }
+        // The source may have lost a dispute during the copy.
+        if self.has_ruling_after(index) {
+            return Ok(Rebuilt::Unusable);
+        }
 
         let rebuilt = match self.rebuild_from(index, view).await {
             Err(error) if is_damaged_state(&error) => Rebuilt::Unusable,

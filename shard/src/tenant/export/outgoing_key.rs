@@ -81,6 +81,7 @@ impl OutgoingKey {
         let engine = executor.engine();
         let look = |view: &View, moment: &Moment| (view.portable(moment, db, key), view.revision());
         let ((found, seen_revision), moment) = engine.look_at(engine.moment(), look).await;
+        executor.check_undisputed()?;
         let Some(value) = found else { return Ok(None) };
 
         let lags = seen_revision < latest_revision;
