@@ -61,6 +61,8 @@ struct Record {
     repaired_at: Option<Instant>,
     /// The state was given up for its digest, and is not dropped yet.
     must_keep: bool,
+    /// See [`Integrity::has_differed`].
+    has_differed: bool,
     disputed_file: DisputedFile,
     kept_in: Option<PathBuf>,
 }
@@ -135,6 +137,7 @@ impl Integrity {
         if before & DAMAGED == 0 {
             reason.clone_into(&mut record.reason);
             record.must_keep = proof == Proof::DigestOnly;
+            record.has_differed = proof == Proof::DigestOnly;
             record.disputed_file = DisputedFile::None;
         } else {
             // An entry that meets a damaged block has left the state half changed.
@@ -144,6 +147,11 @@ impl Integrity {
 
         drop(record);
         self.changed.notify();
+    }
+
+    /// Returns whether a comparison has found the latest damage. The state may then have given wrong results before.
+    pub fn has_differed(&self) -> bool {
+        self.record.lock().has_differed
     }
 
     /// Returns whether nothing may be served from the state: it is damaged or unloaded, or the replica is a witness.

@@ -83,6 +83,7 @@ fn changes<'a>(
             }
         }
         let records = log.read(series, cursor).await.map_err(|_| TRIMMED)?;
+        executor.check_undisputed()?;
         // The user may have changed while the command waited. The next call is checked again.
         let count = if cx.has_current_users().await && user() == permitted { count } else { 0 };
         out.array(records.len().min(count));

@@ -216,6 +216,7 @@ impl Session {
         loop {
             let records = log.read(series, Cursor::Offset(offset)).await;
             let records = records.map_err(|_| io::Error::other("this member lacks the changes that it needs"))?;
+            executor.check_undisputed().map_err(io::Error::other)?;
             offset = self.send_records(log, records, offset).await?;
 
             let changed = async {

@@ -141,6 +141,23 @@ impl ChangeLog {
         self.grown.notify();
     }
 
+    /// Drops all records so far, so that their readers use another member. Blocks.
+    pub(crate) fn discard(&self) {
+        let mut files = self.files.lock();
+        let mut recent = self.recent.lock();
+        recent.records.clear();
+        recent.earlier.clear();
+        recent.bytes = 0;
+        recent.shrink();
+        drop(recent);
+
+        if let Some(Files { store, .. }) = &mut *files
+            && let Err(error) = store.trim(0, 0)
+        {
+            tracing::error!(%error, "cannot delete the change log of the wrong data: do not restore from this member's");
+        }
+    }
+
     /// Adds the commands that lead to `end`. Without any, the state has got there in another way.
     pub(crate) fn add(&self, end: ChangePosition, time_ms: u64, commands: Bytes) {
         let mut recent = self.recent.lock();

@@ -3,7 +3,7 @@
 use quorate_testkit::backups::files_in;
 use quorate_testkit::cli::{refuses, run, try_run};
 use quorate_testkit::damage::{falsify_balance, local_value, wait_repaired};
-use quorate_testkit::replies::{fails, has, ok};
+use quorate_testkit::replies::{fails, has, ok, shown};
 use quorate_testkit::tenants::{create, log_in, reshard};
 use quorate_testkit::{Cluster, Conn, Member, Value, wait_until};
 
@@ -135,6 +135,44 @@ fn a_dispute_that_remains_outlasts_restarts_and_ends_by_the_operators_choice() {
     run(&cluster.members[WITNESS], "check --trust 1");
     expect_mended(&cluster, WRONG);
     refuses(&cluster.members[RIGHT], "check --trust 2", "is not disputed");
+}
+
+#[test]
+fn the_change_log_of_the_wrong_copy_is_refused_in_the_dispute_and_gone_after_it() {
+    let cluster = bank("--change-log yes");
+    let mut conn = cluster.members[WRONG].conn();
+    let [id, index] = ["change_log_id", "change_log_index"].map(|field| conn.info("replication", field));
+    let read_changes = format!("CHANGES {id} {index}");
+
+    falsify_balance(&cluster.members[WRONG]);
+    assert_eq!(cluster.members[RIGHT].conn().cmd("INCRBYFLOAT balance 0").unwrap(), Value::bulk("4000"));
+    cluster.wait_caught_up();
+    run(&cluster.members[WRONG], "snapshot");
+    assert_eq!(results(&cluster.members[RIGHT]), ["undecided"; 2]);
+    wait_refuses_local_reads(&cluster.members[WRONG]);
+    fails(&mut conn, &read_changes, "DISPUTED");
+
+    run(&cluster.members[RIGHT], "check --trust 1");
+    expect_mended(&cluster, WRONG);
+    fails(&mut conn, &read_changes, "TRIMMED");
+    assert!(shown(&mut cluster.members[RIGHT].conn(), &read_changes).contains("4000"));
+}
+
+#[test]
+fn a_large_key_does_not_migrate_in_a_dispute() {
+    let cluster = bank("");
+    let large = "4".repeat(2 << 20);
+    assert_eq!(cluster.members[RIGHT].conn().call(&["SET", "balance", &large]).unwrap(), Value::ok());
+    cluster.wait_caught_up();
+    falsify_balance(&cluster.members[WRONG]);
+    run(&cluster.members[WRONG], "snapshot");
+    assert_eq!(results(&cluster.members[RIGHT]), ["undecided"; 2]);
+    wait_refuses_local_reads(&cluster.members[WRONG]);
+
+    let target = group(1, "");
+    let migrate = format!("MIGRATE 127.0.0.1 {} balance 0 5000 COPY", target.members[0].client.port());
+    fails(&mut cluster.members[WRONG].conn(), &migrate, "DISPUTED");
+    assert_eq!(target.members[0].conn().cmd("DBSIZE").unwrap(), Value::Int(0));
 }
 
 #[test]

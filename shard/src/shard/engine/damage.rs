@@ -70,6 +70,10 @@ impl Repairable for Engine {
     fn end_repair(&self) {
         self.trust_segments();
         self.release_found_segments();
+        // The records of a wrong state may have its wrong values.
+        if self.integrity.has_differed() {
+            self.changes.discard();
+        }
     }
 
     fn supports_disputes(&self) -> bool {
