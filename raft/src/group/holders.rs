@@ -372,7 +372,9 @@ impl Replica {
     /// a witness, a copy has the data only once it has synced the entry `committed`.
     async fn census(&self, metrics: &Metrics, committed: Option<u64>, suffices: impl Fn(&Census) -> bool) -> Census {
         let membership = &metrics.membership_config;
-        let since = membership.log_id().map_or(0, |id| id.index());
+        // A replica does not know whether it has lost a dispute until it has applied the ruling.
+        let last_ruling = self.consensus.machine.last_ruling().map_or(0, |ruling| ruling.entry);
+        let since = membership.log_id().map_or(0, |id| id.index()).max(last_ruling);
         let witnesses = witnesses_in(membership.membership());
         let has_witness = !witnesses.is_empty();
         let ask = async |id: MemberId| {

@@ -242,6 +242,10 @@ impl Replica {
         let mut backoff = RETRY_PAUSES;
         loop {
             self.wake();
+            let _no_ruling = match role_change(&changes) {
+                Some(RoleChange::Remove(_)) => Some(self.comparisons.giving_up_states.lock().await),
+                _ => None,
+            };
             self.check_change(&changes).await?;
 
             let before = *self.consensus.metrics().membership_config.log_id();

@@ -50,6 +50,14 @@ impl Replica {
         };
 
         if let Some(right) = right {
+            let _no_removal = self.comparisons.giving_up_states.lock().await;
+            let membership = self.consensus.metrics().membership_config;
+            if let Some((id, _)) = tally.testimonies().find(|(id, _)| membership.get_node(id).is_none()) {
+                let why =
+                    format!("the replica on member {id} was removed meanwhile; nothing was changed. Run it again");
+                return Err(ChangeError::Refused(why));
+            }
+
             let ruling = hearing.ruling(index, right);
             let losers = ruling.losers.clone();
             self.system_at(SystemCommand::Ruling(ruling)).await?;

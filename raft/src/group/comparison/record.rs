@@ -15,6 +15,9 @@ pub(crate) struct Comparisons {
     record: Mutex<Record>,
     /// Held while the leader opens or ends a dispute.
     pub(super) arbitrating: tokio::sync::Mutex<()>,
+    /// Held from the check of a ruling or a removal until its entry is applied. Together, the two could give up all
+    /// states: the removal that of the winner, and the ruling those of the others.
+    pub(crate) giving_up_states: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
