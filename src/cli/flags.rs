@@ -5,8 +5,10 @@ use std::ffi::OsString;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use quorate_common::config::{INERT, Kind, REPEATED, REPLICATED, Spec, WORDS, specs};
 
-/// Every user of the machine can see flags, but not the environment.
-const VARIABLES: [(&str, &str); 12] = [
+/// The settings that can come from the environment. Most are secrets.
+const VARIABLES: [(&str, &str); 13] = [
+    // A redis.conf cannot weaken it.
+    ("appendfsync", "QUORATE_APPENDFSYNC"),
     ("requirepass", "QUORATE_REQUIREPASS"),
     ("requirepass-file", "QUORATE_REQUIREPASS_FILE"),
     ("secret", "QUORATE_SECRET"),
@@ -22,7 +24,7 @@ const VARIABLES: [(&str, &str); 12] = [
     ("sentinel-requirepass-file", "QUORATE_SENTINEL_REQUIREPASS_FILE"),
 ];
 
-/// Names and values given as flags or, for secrets, as environment variables.
+/// Names and values given as flags, or as environment variables.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SettingFlags(pub(super) Vec<(String, String)>);
 

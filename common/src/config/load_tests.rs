@@ -105,6 +105,22 @@ fn a_redis_conf_has_quotes_includes_and_repeated_lines() {
 }
 
 #[test]
+fn the_lines_of_a_list_of_addresses_add_up() {
+    for (name, id) in [("initial-members", super::Id::InitialMembers), ("join", super::Id::Join)] {
+        let settings = load("redis.conf", &format!("{name} a:8001\n{name} b:8001 c:8001\n")).unwrap();
+        assert_eq!(settings.addresses(id), ["a:8001", "b:8001", "c:8001"]);
+    }
+}
+
+#[test]
+fn no_line_of_a_redis_conf_risks_acknowledged_writes() {
+    let settings = load("redis.conf", "appendonly yes\nappendfsync everysec\n").unwrap();
+    assert_eq!(settings.get("appendfsync").unwrap(), "always");
+    assert!(settings.warnings().concat().contains("use --appendfsync"), "{:?}", settings.warnings());
+    assert_eq!(load("a.toml", "appendfsync = 'everysec'").unwrap().get("appendfsync").unwrap(), "everysec");
+}
+
+#[test]
 fn a_bad_file_is_refused_with_its_cause_and_without_its_passwords() {
     for (name, text, cause) in [
         ("redis.conf", "port 1\nrename-command CONFIG hunter2", "line 2: Quorate cannot honour 'rename-command'"),

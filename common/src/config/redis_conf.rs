@@ -43,6 +43,9 @@ const WITHOUT_EFFECT: &str = "active-defrag-* aof-* array-* cluster-* rdma-* rep
     events-per-io-thread list-max-ziplist-entries list-max-ziplist-value lua-replicate-commands \
     *.* bf-* cf-* search-* ts-*";
 
+const APPENDFSYNC_IGNORED: &str = "appendfsync (to sync less often than 'always', and risk acknowledged writes, use \
+    --appendfsync, QUORATE_APPENDFSYNC or a TOML file)";
+
 /// The content of a file and of those that it includes.
 #[derive(Default)]
 pub(super) struct RedisConf {
@@ -79,14 +82,12 @@ impl RedisConf {
     pub(super) fn parse(path: &Path, text: &[u8]) -> Self {
         let mut conf = Self { settings: vec![Given::new("the default of Redis", "port", "6379")], ..Self::default() };
         conf.add_file(path, text, 0);
-        // Redis then has no log to sync, and its stock file says `everysec`, which here would risk acknowledged writes.
-        if conf.last("appendfsync").is_some()
-            && !conf.last("appendonly").is_some_and(|on| on.eq_ignore_ascii_case("yes"))
-        {
-            conf.settings.retain(|given| given.name != "appendfsync" || given.value.eq_ignore_ascii_case("always"));
-            if conf.last("appendfsync").is_none() {
-                conf.without_effect.push("appendfsync (without 'appendonly yes', it stays 'always')".to_owned());
-            }
+
+        // Redis' stock file says `everysec`, so that line is no choice to risk acknowledged writes.
+        let is_risky = |given: &Given| given.name == "appendfsync" && !given.value.eq_ignore_ascii_case("always");
+        if conf.settings.iter().any(is_risky) {
+            conf.settings.retain(|given| !is_risky(given));
+            conf.without_effect.push(APPENDFSYNC_IGNORED.to_owned());
         }
         conf
     }
@@ -148,14 +149,16 @@ impl RedisConf {
             ("rename-command", _) if !matches!(values, [_, new] if new.is_empty()) => {
                 return Err(format!("Quorate cannot honour '{name}' in this form: {INSTEAD_OF_RENAMING}"));
             }
-            ("save", _) if !value.is_empty() => value = format!("{} {value}", self.last("save").unwrap_or_default()),
+            ("save" | "initial-members" | "join", _) if !value.is_empty() && self.last(&name) != Some(&value) => {
+                value = self.last(&name).map_or(value.clone(), |earlier| format!("{earlier} {value}"));
+            }
             (_, Some(spec)) if values.len() != 1 && !spec.has(WORDS) && spec.kind.is_text() => {
                 return Err(format!("'{name}' takes one value: put it in quotes if it is empty or has spaces"));
             }
             _ if values.iter().any(|word| word == "#") => return Err("a comment needs a line of its own".to_owned()),
             _ => {}
         }
-        if matches!(&name[..], "user" | "save") {
+        if matches!(&name[..], "user" | "save" | "initial-members" | "join") {
             self.settings.retain(|given| given.name != name);
         }
         self.settings.push(Given::new(&format!("{}: line {number}", path.display()), &name, &value));

@@ -84,11 +84,7 @@ fn is_name_of(spec: &Spec, name: &str) -> bool {
 
 /// Changes a file in the format of redis.conf. A value replaces its lines, or goes to the end if an `include` could
 /// override it.
-fn change_lines(text: &[u8], mut changes: Vec<(&Spec, String)>) -> Vec<u8> {
-    if changes.iter().any(|(spec, _)| spec.name == "appendfsync") {
-        // Otherwise it would have no effect.
-        changes.push((&super::table::LIVE[Id::Appendonly as usize], "yes".to_owned()));
-    }
+fn change_lines(text: &[u8], changes: Vec<(&Spec, String)>) -> Vec<u8> {
     let end = if text.windows(2).any(|pair| pair == b"\r\n") { "\r\n" } else { "\n" };
     let mut lines: Vec<Vec<u8>> = text.split_inclusive(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
     if let Some(last) = lines.last_mut().filter(|last| !last.ends_with(b"\n")) {
