@@ -83,6 +83,7 @@ pub use signal::Signal;
 pub use skips::{Applying, SkipStatus, SkipStep, Skips, UnitId};
 pub use stream::{Binding, Duplex, PeerTls, Stream};
 pub use throttle::{RejectionThrottle, Throttle};
+pub use transport::may_begin_greeting;
 #[cfg(madsim)]
 pub use transport::outages::drop_packets;
 pub use types::{GroupId, Member, MemberId};

@@ -19,6 +19,7 @@ use quorate_shard::{objects, packing};
 use quorate_storage::disk::OsDisk;
 
 use super::Start;
+use super::identity::founding::check_no_redis_data;
 use super::identity::{self, first_start};
 
 /// A smaller `maxmemory` has probably lost its unit.
@@ -46,7 +47,7 @@ fn check_identity(settings: &Settings, start: &Start) -> anyhow::Result<()> {
         Some(_) => Ok(()),
         // `missing_origin` reports this case.
         None if *start == Start::Resume => Ok(()),
-        None => first_start::check(settings, start),
+        None => first_start::check(settings, start).and_then(|()| check_no_redis_data(&OsDisk, settings, start)),
     }
 }
 

@@ -43,6 +43,11 @@ pub trait MemberEnvironment: Send + Sync + 'static {
         None
     }
 
+    /// How long no member may call the peer port before this process creates a cluster.
+    fn quiet_before_founding(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Opens log and checkpoints, and listens for peers.
     fn open(&self, config: NodeConfig) -> BoxFuture<Result<Node, NodeError>> {
         Box::pin(Node::open(config))

@@ -136,6 +136,11 @@ impl Process {
 }
 
 impl MemberEnvironment for Process {
+    fn quiet_before_founding(&self) -> std::time::Duration {
+        // Members dial a missing peer at least twice a second.
+        std::time::Duration::from_secs(1)
+    }
+
     fn env(&self) -> Arc<dyn Env> {
         Arc::new(SystemEnv)
     }

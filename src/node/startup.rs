@@ -10,7 +10,6 @@
 //!
 //! Invariant: a start that fails releases its ports, because another attempt may follow in the same process.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -33,7 +32,6 @@ use quorate_shard::shard::Replica;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::{OpenShard, Tenant};
 use quorate_storage::changes::Store;
-use quorate_storage::disk::Disk;
 use quorate_storage::identity::DataDir;
 use quorate_storage::scratch::ScratchDir;
 use quorate_storage::space::{Borrower, Reserve};
@@ -147,7 +145,7 @@ impl BoundMember {
         if !identity.is_witness() {
             environment.start_cluster_backups(&meta, self.default.tenant());
         }
-        self.review_loaded_data(&meta, environment);
+        self.review_loaded_data(&meta);
         if identity.has_run_before() {
             self.find_moved_members(meta.group(), &identity, &start, environment);
         }
@@ -356,16 +354,9 @@ impl BoundMember {
     }
 
     /// Logs what an operator may have overlooked. In an empty cluster, also measures the memory that is not data.
-    fn review_loaded_data(&self, meta: &Executor, environment: &dyn MemberEnvironment) {
+    fn review_loaded_data(&self, meta: &Executor) {
         let is_cluster_empty = meta.engine().with(View::keys) == 0 && meta.group().catalog().records.is_empty();
         if is_cluster_empty {
-            // An operator who points a member at the directory of a Redis expects its data.
-            if let Some(path) = redis_data_in(&*environment.disk(), self.dir.path()) {
-                tracing::warn!(
-                    "the cluster is empty, and members do not load {0}: to load it, run 'quorate import {0}'",
-                    path.display()
-                );
-            }
             // This is more accurate than the measurement from before the log and the checkpoint were opened.
             self.member.metrics.note_start();
         }
@@ -392,17 +383,6 @@ impl BoundMember {
         let own_peer_address = self.default.addresses().peer;
         spawn(moved::find_members(group.clone(), identity.cluster.to_string(), own_peer_address, urls, access));
     }
-}
-
-/// Returns a file or folder in `dir` in which Redis stores data, if there is one.
-fn redis_data_in(disk: &dyn Disk, dir: &Path) -> Option<PathBuf> {
-    let append_only_dir = dir.join("appendonlydir");
-    if disk.list(&append_only_dir).is_ok_and(|files| !files.is_empty()) {
-        return Some(append_only_dir);
-    }
-
-    let is_data = |name: &String| [".rdb", ".aof"].iter().any(|suffix| name.ends_with(suffix));
-    disk.list(dir).unwrap_or_default().into_iter().find(is_data).map(|name| dir.join(name))
 }
 
 /// Makes the member that has created the cluster ready, once a majority of the initial members votes.

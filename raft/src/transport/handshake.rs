@@ -54,6 +54,11 @@ const SAME_SECRET: &str = "set the same 'secret' on all members";
 /// Maximum duration of a handshake.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Returns whether a member that dials may send this byte first.
+pub fn may_begin_greeting(first_byte: u8) -> bool {
+    first_byte == MAGIC[0] || first_byte == TLS_HANDSHAKE
+}
+
 /// Why the acceptor refuses a dialler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]

@@ -30,6 +30,8 @@ mod suspicion;
 mod tests;
 mod write_batch;
 
+pub use handshake::may_begin_greeting;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;

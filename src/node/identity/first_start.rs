@@ -14,6 +14,7 @@ use quorate_raft::Member;
 use quorate_storage::identity::DataDir;
 use uuid::Uuid;
 
+use super::founding::{check_no_redis_data, is_called_by_members};
 use super::{FOUNDING, MemberIdentity, log_owner, read_for_start};
 use crate::node::Start;
 use crate::node::environment::MemberEnvironment;
@@ -41,25 +42,50 @@ pub(in crate::node) async fn find_or_create(
 
     log_owner::check_has_no_log(dir)?;
     check(settings, start)?;
+    check_no_redis_data(&**dir.disk(), settings, start)?;
 
     let env = environment.env();
     let access = join::Access::new(settings, environment.tls());
     let request = request_to_join(settings, addresses, environment);
     let identity = match start {
         // `check` has rejected `Resume`.
-        Start::Bootstrap | Start::Resume => of_founder(&*env),
+        Start::Bootstrap | Start::Resume => {
+            wait_if_members_call(settings, environment, waiting).await?;
+            of_founder(&*env)
+        }
         Start::Join(urls) | Start::Rebuild(urls) => {
             waiting.set_joining(true);
             of_added_member(&join::join_as(urls, &access, &request, None).await?, &request)?
         }
         Start::Form { .. } => match forming::form(waiting, &access, &request.base).await? {
-            Formed::Founder => of_founder(&*env),
+            Formed::Founder => {
+                wait_if_members_call(settings, environment, waiting).await?;
+                of_founder(&*env)
+            }
             Formed::Member(added) => of_added_member(&added, &request)?,
         },
     };
 
     dir.save(&identity.to_stored())?;
     Ok(identity)
+}
+
+/// Never returns if a cluster takes this process for one of its members, which has then lost its disk. The calls may
+/// end while that cluster lives on, for example because the operator has removed the member.
+async fn wait_if_members_call(
+    settings: &Settings,
+    environment: &dyn MemberEnvironment,
+    waiting: &Waiting,
+) -> anyhow::Result<()> {
+    if is_called_by_members(settings, environment.quiet_before_founding()).await? {
+        waiting.explain(
+            "members of a running cluster call its peer port, so it creates no second cluster. To return to that one, \
+             remove the former member with 'quorate member remove', and start with --join http://HOST:ADMIN-PORT of \
+             a running member. To create a new cluster, stop those members, and start this one again",
+        );
+        std::future::pending::<()>().await;
+    }
+    Ok(())
 }
 
 /// Checks that a process with an empty directory can become a member.

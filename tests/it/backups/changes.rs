@@ -175,15 +175,11 @@ fn an_import_survives_the_death_of_leaders_and_is_invisible_meanwhile() {
 
 #[test]
 fn a_file_of_redis_in_the_wrong_place_gets_advice_and_a_backup_goes_to_a_pipe() {
-    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
-    let (member, root) = (cluster.members[0].dir.clone(), cluster.root().to_owned());
-    let (rdb, backup) = (member.join("dump.rdb"), root.join("piped.backup"));
-    fs::create_dir_all(&member).unwrap();
+    let cluster = group(1, "");
+    let root = cluster.root();
+    let (rdb, backup) = (root.join("dump.rdb"), root.join("piped.backup"));
     fs::write(&rdb, b"REDIS0003\x00\x01k\x01v\xff").unwrap();
-    cluster.members[0].start();
-    cluster.members[0].wait_ready();
     let advice = format!("quorate import {}", rdb.display());
-    assert!(cluster.members[0].output().contains(&advice));
     assert!(
         said(&quorate(&["restore", rdb.to_str().unwrap(), "--dir", root.join("new").to_str().unwrap()]))
             .contains(&advice)

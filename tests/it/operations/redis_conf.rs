@@ -166,6 +166,23 @@ fn a_user_that_overrides_requirepass_is_reported() {
 }
 
 #[test]
+fn no_cluster_is_created_beside_the_data_of_a_redis() {
+    for name in ["dump.rdb", "appendonlydir/appendonly.aof.manifest"] {
+        let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
+        let member = &mut cluster.members[0];
+        let file = member.dir.join(name);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, "data").unwrap();
+
+        let (is_valid, said) = check("port 7001", &format!("--bootstrap --dir {}", member.dir.display()));
+        assert!(!is_valid && said.contains("quorate import"), "{said}");
+        member.start();
+        wait_until("it refuses", || member.output().contains("is the data of a Redis").then_some(()));
+        assert!(!member.dir.join(quorate_storage::identity::IDENTITY_FILE).exists());
+    }
+}
+
+#[test]
 fn whitespace_around_a_secret_is_named() {
     let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
     let file = cluster.root().join("file").display().to_string();

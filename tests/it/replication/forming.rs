@@ -191,3 +191,19 @@ fn a_copy_of_the_leaders_peer_address_is_blamed_on_the_new_member() {
     let log = cluster.members[joining].output();
     assert!(log.contains("give the new member its own 'advertise-peer'"), "{log}");
 }
+
+#[test]
+fn a_founder_without_its_disk_creates_no_cluster_while_its_members_call() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY));
+    let founder = &mut cluster.members[0];
+    founder.kill();
+    fs::remove_dir_all(&founder.dir).unwrap();
+    founder.command_mut().retain(|word| word != "--bootstrap");
+    founder.command_mut().push("--bootstrap".to_owned());
+    founder.start();
+
+    wait_until("it says how to join", || founder.ask("/readyz").ok().filter(|answer| answer.body.contains("--join")));
+    cluster.members.iter_mut().for_each(Member::kill);
+    cluster.members[0].start();
+    cluster.members[0].wait_ready();
+}
