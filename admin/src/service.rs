@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_cluster::tenants::generate_password;
 use quorate_cluster::{Cluster, peers};
+use quorate_common::acl::digest;
 use quorate_link::Links;
 use quorate_raft::{ChangeError, MemberId, Restart, Role, Service, Skips};
 use quorate_shard::shard::Shard;
@@ -358,13 +360,19 @@ impl AdminService {
             Request::EndDispute { trust } => Ok(to_value(CheckView::from(self.backend.check(Some(trust)).await?))),
             Request::ResetDefaultUser => {
                 let loading = || ChangeError::Refused("this member is still loading its data: try again later".into());
-                let reset = self.router()?.ok_or_else(loading)?.reset_default_user().await;
+                let router = self.router()?.ok_or_else(loading)?;
+                let member = &self.cluster()?.member;
+                let password = member.settings.requirepass().is_none().then(|| generate_password(member));
+                let reset = match &password {
+                    Some(password) => router.reset_default_user_to(digest(password.as_bytes())).await,
+                    None => router.reset_default_user().await,
+                };
                 reset.map_err(|error| match error {
                     ExecError::NotDone(refusal) => ChangeError::Refused(refusal.to_string()).into(),
                     ExecError::Unknown(_) => ApiError::unknown_outcome("no majority confirmed the change in time"),
                 })?;
                 tracing::warn!("the user 'default' was reset on request");
-                Ok(json!({ "user": "default" }))
+                Ok(json!({ "user": "default", "password": password }))
             }
             Request::Link(_) | Request::Site(_) if self.backend.status().await.role != Role::Leader => {
                 Err(ApiError::not_leader())

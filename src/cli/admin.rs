@@ -76,7 +76,8 @@ impl Snapshot {
 
 /// Let the user 'default' do everything again, after a lockout
 ///
-/// Its password is then each member's requirepass, or none if that is not set. All other users stay as they are.
+/// Its password is then each member's requirepass, or a generated one if that is not set. All other users stay as
+/// they are.
 #[derive(Debug, Args)]
 #[command(mut_arg("tenant", |arg| arg.hide(true)))]
 pub(super) struct ResetDefaultUser {
@@ -90,10 +91,12 @@ impl ResetDefaultUser {
         let answer = self.target.client_for_cluster(advice)?.post("/v1/users/default/reset", &json!({}))?;
         if self.target.json {
             http::print_json(&answer);
-        } else {
+        } else if let Some(password) = answer["password"].as_str() {
             println!(
-                "The user 'default' may do everything again, with each member's requirepass as its password, if it has one."
+                "The user 'default' may do everything again. Its password is shown only this once:\n\n  {password}"
             );
+        } else {
+            println!("The user 'default' may do everything again, with each member's requirepass as its password.");
         }
         Ok(())
     }

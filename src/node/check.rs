@@ -67,16 +67,15 @@ pub(crate) fn overridden_password(settings: &Settings) -> Option<String> {
     let users = configured_users(settings).ok()??;
     let default_user = users.get(DEFAULT.as_bytes()).filter(|user| user.is_enabled)?;
 
-    let conflict = match &default_user.passwords {
-        Passwords::Any => "has 'nopass', so clients need no password",
-        Passwords::Listed(passwords) if !passwords.contains(&password) => "does not have that password",
-        _ => return None,
-    };
+    let Passwords::Listed(passwords) = &default_user.passwords else { return None };
+    if passwords.contains(&password) {
+        return None;
+    }
 
     let place = settings.aclfile().map_or_else(|| "the configuration".to_owned(), |file| file.to_string());
     Some(format!(
         "the line 'user default' in {place} overrides 'requirepass' in a new cluster and after ACL LOAD, and it \
-         {conflict}: delete that line, or give it the password as '>PASSWORD'"
+         does not have that password: delete that line, or give it the password as '>PASSWORD'"
     ))
 }
 

@@ -145,10 +145,8 @@ fn an_empty_variable_never_changes_the_secret_of_a_member() {
 }
 
 #[test]
-fn a_user_that_overrides_requirepass_is_reported() {
+fn requirepass_holds_beside_a_line_with_nopass() {
     let text = "user default on nopass sanitize-payload ~* &* +@all\nrequirepass hunter2\n";
-    let (is_valid, said_before) = check(text, "--bootstrap");
-    assert!(is_valid && said_before.contains("'nopass'") && !said_before.contains("hunter2"), "{said_before}");
     assert!(check(text.replace("nopass", ">other"), "").1.contains("does not have that password"));
     assert!(!check(text.replace("nopass", ">hunter2"), "").1.contains("requirepass"));
 
@@ -157,7 +155,13 @@ fn a_user_that_overrides_requirepass_is_reported() {
     configure(member, text);
     member.start();
     member.wait_ready();
-    assert!(member.output().contains("'nopass'"), "{}", member.output());
+    fails(&mut member.conn(), "GET k", "NOAUTH");
+    let mut conn = member.conn();
+    ok(&mut conn, "AUTH hunter2");
+    ok(&mut conn, "ACL LOAD");
+    fails(&mut member.conn(), "GET k", "NOAUTH");
+
+    ok(&mut conn, "ACL SETUSER default nopass");
     let status = || said(&quorate(&["status", "--admin", &member.admin_url()]));
     wait_until("status warns", || status().contains("WARNING     clients need no password").then_some(()));
     ok(&mut member.conn(), "CONFIG SET requirepass hunter2");

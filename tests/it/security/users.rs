@@ -185,6 +185,17 @@ fn a_file_seeds_a_new_group_and_there_is_a_way_back_in() {
 }
 
 #[test]
+fn a_reset_without_requirepass_generates_a_password() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &cluster.members[0];
+    ok(&mut member.conn(), "ACL SETUSER default off");
+
+    let reset = said(&quorate(&["reset-default-user", "--admin", &member.admin_url()]));
+    fails(&mut member.conn(), "GET k", "NOAUTH");
+    ok(&mut logged_in(member, reset.split_whitespace().last().unwrap()), "SET k v");
+}
+
+#[test]
 fn a_file_may_have_any_line_ends_and_the_rules_of_newer_servers() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.acl");

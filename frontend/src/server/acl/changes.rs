@@ -51,7 +51,14 @@ pub fn configured_users(settings: &Settings) -> Result<Option<UserList>, String>
             }
         }
     };
-    parse_users(&origin, &text, vocabulary(settings)).map(Some)
+    let mut users = parse_users(&origin, &text, vocabulary(settings))?;
+
+    // A Redis without a password writes `nopass` into its files, so that rule is no choice against `requirepass`.
+    let default = users.get_mut(DEFAULT.as_bytes()).filter(|_| settings.requirepass().is_some());
+    if let Some(default) = default.filter(|default| default.passwords == Passwords::Any) {
+        default.passwords = Passwords::Configured;
+    }
+    Ok(Some(users))
 }
 
 async fn change(cx: &mut ClientCx<'_>, change: NewUsers<'_>) -> Result<(), CmdError> {
