@@ -35,6 +35,12 @@ pub(crate) fn resolve<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Named<'a> {
     }
 }
 
+/// Whether a client of the tenant `present` means another one by a user name. That tenant need not exist.
+pub(crate) fn names_other_tenant(port: &Shared, present: &Shared, name: &[u8]) -> bool {
+    let has_tenant = matches!(port.port, Port::Member) && port.users.get(name).is_none();
+    has_tenant && split(name).is_some_and(|(tenant, _)| tenant != present.name())
+}
+
 /// Finds the tenant and the user for a name in a certificate. All tenants trust the same authority, so the name must
 /// always include the tenant.
 pub(crate) fn resolve_certificate<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Option<Named<'a>> {

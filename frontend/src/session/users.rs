@@ -20,7 +20,7 @@ use crate::connection::state::State;
 use crate::context::{LOADING, Shared};
 use crate::dispatch::{Call, Class, Entry, SessionOp, check, slices};
 use crate::revocation::is_revoked;
-use crate::tenants::{Named, resolve};
+use crate::tenants::{Named, names_other_tenant, resolve};
 
 pub(super) const WRONG_PASSWORD: CmdError =
     CmdError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
@@ -196,6 +196,16 @@ impl Session {
         name: &[u8],
         password: &[u8],
     ) -> Result<(), CmdError> {
+        let checked = self.try_password(call, name, password).await;
+
+        // A client that ignores the error would take the keys of its present tenant for those of the other one.
+        if checked.is_err() && !self.state.in_exec && names_other_tenant(&self.port, &self.shared, name) {
+            self.log_in(None);
+        }
+        checked
+    }
+
+    async fn try_password(&mut self, call: &Call<'_>, name: &[u8], password: &[u8]) -> Result<(), CmdError> {
         if self.shared.is_on_sentinel_port() {
             // Without `sentinel-requirepass`, the port's own user accepts any password.
             let open = self.shared.default_login().filter(|_| name == DEFAULT.as_bytes());

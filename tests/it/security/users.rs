@@ -185,6 +185,25 @@ fn a_file_seeds_a_new_group_and_there_is_a_way_back_in() {
 }
 
 #[test]
+fn a_failed_login_to_a_tenant_leaves_the_client_without_any_keys() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &cluster.members[0];
+    quorate_testkit::tenants::create(member, "shop");
+
+    for login in ["AUTH shop.default wrong", "AUTH shpo.default shop", "HELLO 2 AUTH shop.alice shop"] {
+        let mut conn = member.conn();
+        ok(&mut conn, "SET k v");
+        fails(&mut conn, login, "WRONGPASS");
+        fails(&mut conn, "GET k", "NOAUTH");
+        ok(&mut conn, "AUTH shop.default shop");
+
+        // Within a tenant, a failed login changes nothing, as in Redis.
+        fails(&mut conn, "AUTH wrong", "WRONGPASS");
+        assert_eq!(conn.cmd("GET k").unwrap(), Value::Null);
+    }
+}
+
+#[test]
 fn a_reset_without_requirepass_generates_a_password() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
     let member = &cluster.members[0];
