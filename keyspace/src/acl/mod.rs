@@ -253,8 +253,8 @@ impl Definition {
     pub fn check_index_use(&self, args: &[&[u8]], usage: IndexUse, prefixes: &[Vec<u8>]) -> Result<(), CmdError> {
         let (category, needed) = match usage {
             IndexUse::Query => (flags::acl::READ, selector::READ),
-            IndexUse::Definition => (flags::acl::WRITE, selector::READ),
-            IndexUse::Deletion => (flags::acl::WRITE, selector::READ | selector::WRITE),
+            IndexUse::UnguardedChange => (flags::acl::WRITE, selector::READ),
+            IndexUse::Change => (flags::acl::WRITE, selector::READ | selector::WRITE),
         };
         let categories = flags::acl::SEARCH | flags::acl::SLOW | category;
         let request = Request { args, flags: 0, categories, keys: Vec::new() };
@@ -316,10 +316,10 @@ impl Definition {
 pub enum IndexUse {
     /// It reads the index.
     Query,
-    /// It changes the definition or an alias.
-    Definition,
-    /// It deletes the documents.
-    Deletion,
+    /// It changes the definition or an alias, or deletes the documents.
+    Change,
+    /// It changes the definition or an alias at a feature level below 9, where read access suffices.
+    UnguardedChange,
 }
 
 /// See [`Definition::check_cost`]. Scripts do not pay it, so it belongs to no feature level.

@@ -307,3 +307,9 @@ pub(crate) const TRIED_PARTS: Level = 9;
 /// From this level on, a tenant can have the rules of event streams, and a shard the queues of their events.
 #[doc(hidden)]
 pub const EVENT_STREAMS: Level = 8;
+
+/// From this level on, only a user who may write the keys of a search index may change it.
+pub(crate) const GUARDED_INDEXES: Level = 9;
+
+/// From this level on, a site that knows that it was rolled back rejects writes.
+pub(crate) const READ_ONLY_ROLLBACKS: Level = 9;

@@ -49,8 +49,9 @@ fn check_size(args: &Args<'_>) -> Result<(), CmdError> {
 }
 
 fn check_access(cx: &WriteCx<'_>, args: &Args<'_>, definition: &Definition) -> Result<(), CmdError> {
-    cx.user()
-        .map_or(Ok(()), |user| user.definition.check_index_use(args.all(), IndexUse::Definition, &definition.prefixes))
+    let is_guarded = cx.indexes().level() >= level::GUARDED_INDEXES;
+    let usage = if is_guarded { IndexUse::Change } else { IndexUse::UnguardedChange };
+    cx.user().map_or(Ok(()), |user| user.definition.check_index_use(args.all(), usage, &definition.prefixes))
 }
 
 /// The definition of the index with this name or alias, if there is one. Fails if the user may not use it.

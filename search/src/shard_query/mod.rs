@@ -74,7 +74,7 @@ fn check_access(definition: &Definition, view: &View, request: &Request) -> Resu
         return if name == b"default" { Ok(()) } else { Err(CmdError::fixed("NOPERM the user has been deleted")) };
     };
 
-    let usage = if matches!(request.kind, Kind::Keys) { IndexUse::Deletion } else { IndexUse::Query };
+    let usage = if matches!(request.kind, Kind::Keys) { IndexUse::Change } else { IndexUse::Query };
     // Rules name only a command, or a command with its first argument.
     let call = [&request.arguments()[0][..], request.index()];
     user.definition.check_index_use(&call, usage, &definition.prefixes)

@@ -50,7 +50,10 @@ fn a_user_needs_access_to_all_prefixes_of_an_index() {
     }
 
     let mut reader = connect_as(follower, "reader");
-    fails(&mut reader, "FT.DROPINDEX items DD", "NOPERM");
+    let changes = ["DROPINDEX items DD", "DROPINDEX items", "ALTER items SCHEMA ADD more TAG", "ALIASADD alias items"];
+    for line in changes.into_iter().chain(["CREATE own PREFIX 1 item: SCHEMA n NUMERIC"]) {
+        fails(&mut reader, &format!("FT.{line}"), "NOPERM");
+    }
     assert_eq!(count(&mut reader, "*"), 3);
 
     ok(&mut admin, "ACL SETUSER viewer on nopass \"(+@read ~item:*)\"");
