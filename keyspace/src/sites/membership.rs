@@ -90,7 +90,7 @@ impl View {
         let others = || sites.list().iter().filter(|other| !other.is_removed && other.id != site.id);
         let why = if self.shadow_state.unrecorded.is_some() {
             return Err(RECORDING);
-        } else if sites.refusal().is_some() {
+        } else if sites.refusal(self.level).is_some() {
             "this site is leaving or was removed. Join through another site".to_owned()
         } else if databases != self.databases() {
             format!("the sites have {} databases, but the new one has {databases}. Give it as many", self.databases())

@@ -290,7 +290,7 @@ impl View {
     pub fn read_only(&self) -> Option<CmdError> {
         let is_read_only = self.follows() || self.settings.get(Setting::ReadOnly) != 0;
         let error = is_read_only.then_some(CmdError::fixed("READONLY You can't write against a read only replica."));
-        error.or_else(|| self.sites.as_ref()?.refusal())
+        error.or_else(|| self.sites.as_ref()?.refusal(self.level))
     }
 
     /// The end of the change log.

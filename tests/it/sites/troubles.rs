@@ -55,6 +55,7 @@ fn a_rolled_back_site_stays_marked_and_never_counts() {
     heal(&sites);
 
     wait_until("eu knows", || (sites[0].view()["state"] == "rolled-back").then_some(()));
+    quorate_testkit::replies::fails(&mut conn, "SET unseen 1", "READONLY This site was rolled back");
     restart(&mut sites[1], &|| ());
     for site in &sites {
         site.refuses("status", "went back to an earlier state");

@@ -286,12 +286,22 @@ impl Sites {
     }
 
     /// The error for writes of clients, if this site rejects them.
-    pub(crate) fn refusal(&self) -> Option<CmdError> {
+    pub(crate) fn refusal(&self, level: Level) -> Option<CmdError> {
+        const ROLLED_BACK: CmdError = CmdError::fixed(
+            "READONLY This site was rolled back, and its writes would reach no other site. Use another site, and \
+             replace this one",
+        );
         const REMOVED: CmdError = CmdError::fixed(
             "READONLY This site was removed, so it rejects writes. Run `quorate site leave` to use the tenant alone",
         );
         const PAUSED: CmdError = CmdError::fixed("READONLY This site is leaving, so it rejects writes. Retry shortly");
-        if self.is_removed() { Some(REMOVED) } else { self.is_paused().then_some(PAUSED) }
+        if self.is_removed() {
+            Some(REMOVED)
+        } else if self.is_rolled_back(self.own) && level >= level::READ_ONLY_ROLLBACKS {
+            Some(ROLLED_BACK)
+        } else {
+            self.is_paused().then_some(PAUSED)
+        }
     }
 
     /// The ids and removal marks, which must be equal at the sender and the receiver of a page.
