@@ -121,6 +121,14 @@ fn no_line_of_a_redis_conf_risks_acknowledged_writes() {
 }
 
 #[test]
+fn the_sentinel_port_requires_tls_if_all_other_client_ports_do() {
+    let tls = "tls-port 7002\ntls-cert-file a\ntls-key-file b\ntls-ca-cert-file c\nsentinel-port 26379\n";
+    for (lines, requires_tls) in [("port 0", true), ("port 7001", false), ("port 0\ntls-sentinel no", false)] {
+        assert_eq!(load("redis.conf", &format!("{tls}{lines}")).unwrap().tls_sentinel(), requires_tls, "{lines}");
+    }
+}
+
+#[test]
 fn a_bad_file_is_refused_with_its_cause_and_without_its_passwords() {
     for (name, text, cause) in [
         ("redis.conf", "port 1\nrename-command CONFIG hunter2", "line 2: Quorate cannot honour 'rename-command'"),
