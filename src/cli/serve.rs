@@ -98,7 +98,6 @@ impl Serve {
         warnings.extend(check::overridden_password(&settings));
         warnings.extend(check::mistaken_folder(&settings));
         warnings.extend(check::tiny_maxmemory(&settings));
-        warnings.extend(secrets_in_flags());
         // An upgrade must not stop a member.
         let has_data = settings.dir().join(IDENTITY_FILE).exists();
         let of_backups = check::unusable_store(&settings).into_iter().chain(check::unusable_backup_key(&settings));
@@ -172,17 +171,6 @@ impl Serve {
             (true, true) => Start::Resume,
         })
     }
-}
-
-/// A warning for each secret on the command line.
-fn secrets_in_flags() -> impl Iterator<Item = String> {
-    std::env::args_os().filter_map(|argument| {
-        let name = argument.to_str().filter(|flag| !flag.ends_with('='))?.strip_prefix("--")?.split('=').next()?;
-        let has_file = quorate_common::config::specs().any(|spec| spec.name.strip_suffix("-file") == Some(name));
-        has_file.then(|| {
-            format!("other users of this machine can read --{name} in the list of processes: use --{name}-file")
-        })
-    })
 }
 
 fn mark(dir: &Path) -> anyhow::Result<()> {

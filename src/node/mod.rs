@@ -57,6 +57,8 @@ pub use self::environment::MemberEnvironment;
 pub(crate) use self::layout::replica_dir;
 #[cfg(not(madsim))]
 pub use self::process::{Process, run};
+#[cfg(not(madsim))]
+pub(crate) use self::restart::ARGUMENTS;
 use self::running::Running;
 
 /// Maximum rebuild attempts per start. A second one helps if the first member that was asked had outdated information.

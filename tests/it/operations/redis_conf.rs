@@ -226,7 +226,6 @@ fn a_new_member_names_the_addresses_that_others_need() {
     ] {
         let (passed, said) = check("bind 127.0.0.1", &flags);
         assert!(passed == is_valid && named.iter().all(|name| said.contains(name)), "{flags}: {said}");
-        let about_addresses = said.lines().filter(|line| !line.contains("in the list of processes"));
-        assert_eq!(about_addresses.eq(["The configuration is valid."]), named.is_empty(), "{flags}: {said}");
+        assert_eq!(said.lines().eq(["The configuration is valid."]), named.is_empty(), "{flags}: {said}");
     }
 }

@@ -42,7 +42,7 @@ fn a_single_member_gets_a_permit_only_with_downtime() {
 #[test]
 fn the_viewer_token_gets_no_data_and_changes_nothing() {
     let options = ClusterOptions::new(BINARY).members(1).admin_token("admin");
-    let cluster = Cluster::start(options.args("--viewer-token look --slowlog-log-slower-than 0"));
+    let mut cluster = Cluster::start(options.args("--viewer-token look --slowlog-log-slower-than 0"));
     let member = &cluster.members[0];
     member.conn().cmd("SET private private").unwrap();
     wait_until("an administrator sees the key", || {
@@ -61,7 +61,10 @@ fn the_viewer_token_gets_no_data_and_changes_nothing() {
         let (method, path) = request.split_once(' ').unwrap();
         assert_eq!(ask(method, path).status, 403, "{request}");
     }
-    assert!(member.output().contains("can read --viewer-token in the list of processes"));
+
+    let pid = cluster.members[0].process().pid();
+    let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap();
+    assert!(command_line.contains("--viewer-token\0*"), "{command_line}");
 }
 
 #[test]

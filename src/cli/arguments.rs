@@ -1,0 +1,79 @@
+//! Removes secrets from the command line that other users of the machine see in the list of processes.
+
+use std::ffi::OsString;
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use quorate_common::config::{SENSITIVE, specs};
+
+/// The flags with a secret that are no settings.
+const SECRET_FLAGS: [&str; 3] = ["token", "source-password", "site-password"];
+/// The position of `arg_start` in `/proc/self/stat`, among the fields after the name of the program.
+const ARG_START_FIELD: usize = 45;
+
+/// Overwrites the secrets among the process' arguments, which these must be. `std::env::args` then lacks them too.
+pub(super) fn hide_secrets(arguments: &[OsString]) -> io::Result<()> {
+    let original = Vec::from_iter(arguments.iter().map(|argument| argument.as_encoded_bytes()));
+    let hidden = without_secrets(&original);
+    if hidden == original {
+        return Ok(());
+    }
+
+    let status = fs::read_to_string("/proc/self/stat")?;
+    let fields = status.rsplit_once(')').map_or("", |(_name, fields)| fields);
+    let start = fields.split_whitespace().nth(ARG_START_FIELD).and_then(|field| field.parse().ok());
+    let start: u64 = start.ok_or_else(|| io::Error::other("/proc/self/stat has no address of the arguments"))?;
+
+    // A loader such as valgrind has other arguments at that address.
+    let memory = OpenOptions::new().read(true).write(true).open("/proc/self/mem")?;
+    let expected = original.join(&0);
+    let mut present = vec![0; expected.len()];
+    memory.read_exact_at(&mut present, start)?;
+    if present != expected {
+        return Err(io::Error::other("another program has started this one"));
+    }
+    memory.write_all_at(&hidden.join(&0), start)
+}
+
+/// The arguments with a star for each byte of a secret.
+fn without_secrets(arguments: &[&[u8]]) -> Vec<Vec<u8>> {
+    let mut follows_secret_flag = false;
+    let hide = |argument: &&[u8]| {
+        let flag = argument.split(|byte| *byte == b'=').next().filter(|flag| is_secret_flag(flag));
+        let secret = match flag {
+            _ if follows_secret_flag => 0..argument.len(),
+            Some(flag) => (flag.len() + 1).min(argument.len())..argument.len(),
+            None => credentials_in(argument).unwrap_or_default(),
+        };
+        follows_secret_flag = !follows_secret_flag && flag == Some(argument);
+
+        let mut hidden = argument.to_vec();
+        hidden[secret].fill(b'*');
+        hidden
+    };
+    arguments.iter().map(hide).collect()
+}
+
+fn is_secret_flag(flag: &[u8]) -> bool {
+    let settings = specs().filter(|spec| spec.has(SENSITIVE)).map(|spec| spec.name);
+    settings.chain(SECRET_FLAGS).any(|name| flag.strip_prefix(b"--") == Some(name.as_bytes()))
+}
+
+/// The place of the user and the password in a URL.
+fn credentials_in(url: &[u8]) -> Option<std::ops::Range<usize>> {
+    let start = url.windows(3).position(|window| window == b"://")? + 3;
+    let end = url.iter().rposition(|byte| *byte == b'@')?;
+    (start < end).then_some(start..end)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_secrets_are_hidden() {
+        let line = "serve --secret ab --port 1 --token=cde --secret-file f redis://u:p@host --requirepass= --user";
+        let hidden = "serve --secret ** --port 1 --token=*** --secret-file f redis://***@host --requirepass= --user";
+        let arguments = Vec::from_iter(line.split(' ').map(str::as_bytes));
+        assert_eq!(super::without_secrets(&arguments).join(&b' '), hidden.as_bytes());
+    }
+}
