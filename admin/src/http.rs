@@ -2,7 +2,7 @@
 //!
 //! This layer adds only transport and access control. Health endpoints and the dashboard's files are open; everything
 //! else needs the token, if one is set. Without a token the port listens on loopback only, and requests that a foreign
-//! web page could have sent are rejected.
+//! web page could have sent are rejected. So are those of other system users, once clients need a password.
 
 mod access;
 mod connection;
@@ -36,7 +36,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use self::access::{check_origin, check_token, check_view, direct_host, foreign_origin, too_many_attempts};
+use self::access::{
+    check_origin, check_token, check_view, direct_host, foreign_origin, foreign_user, too_many_attempts,
+};
 use self::connection::Connection;
 use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
@@ -332,6 +334,10 @@ struct App {
 }
 
 impl App {
+    fn has_passwords(&self) -> bool {
+        self.service.cluster().is_ok_and(|cluster| cluster.member.has_passwords())
+    }
+
     /// Whether a request has the `viewer-token`.
     fn is_viewer(&self, headers: &HeaderMap) -> bool {
         let token = self.service.backend().local().process().and_then(|process| process.settings.viewer_token());
@@ -393,7 +399,7 @@ pub async fn serve(
                 Ok((stream, address)) => {
                     backoff.reset();
                     let (pending, replaced) = others.enter(address.ip(), limit);
-                    let state = Connection::new(address, pending);
+                    let state = Connection::new(address, stream.local_addr().ok(), pending);
                     let served = connection::serve(stream, tls.clone(), state, router.clone(), head, lifetime);
                     open.spawn(async move {
                         tokio::select! {
@@ -440,7 +446,7 @@ async fn guard(
         let allowed = match &app.config.token {
             Some(token) => {
                 let given = request.headers().get(header::AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
-                let attempt = app.attempts.begin(connection.address, given).await;
+                let attempt = app.attempts.begin(connection.address.ip(), given).await;
                 attempt.map_err(|_| too_many_attempts()).and_then(|attempt| {
                     if app.is_viewer(request.headers()) {
                         attempt.succeeded();
@@ -455,6 +461,7 @@ async fn guard(
                     checked
                 })
             }
+            None if path != "/metrics" && app.has_passwords() && !connection.is_of_own_user() => Err(foreign_user()),
             None => check_origin(request.headers()),
         };
         if let Err(error) = allowed.and_then(|()| connection.authorize(&app.authorized)) {

@@ -8,6 +8,7 @@
 //! | [`acl`] | users |
 //! | [`hub`] | notices to listening clients |
 //! | [`resp`] | the client protocol |
+//! | [`socket_owner`] | the system user at the other end of a connection |
 //! | [`tls`] | encrypted connections |
 //! | [`wire`] | what the messages between members have in common |
 //! | [`mod@env`], [`background`] | time, randomness, and threads of low priority |
@@ -32,6 +33,7 @@ pub mod offload;
 pub mod pauses;
 pub mod rates;
 pub mod resp;
+pub mod socket_owner;
 pub mod stop;
 pub mod tls;
 pub mod wire;

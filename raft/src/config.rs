@@ -1,5 +1,6 @@
 //! Identity, timeouts and limits of a node.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -143,6 +144,9 @@ pub struct LoadProgress {
     pub loaded: AtomicU64,
 }
 
+/// Decides about a connection by the address of its dialler, and that of the peer port.
+pub type PeerFilter = Arc<dyn Fn(SocketAddr, SocketAddr) -> bool + Send + Sync>;
+
 /// The configuration of a node.
 #[derive(Clone)]
 pub struct NodeConfig {
@@ -154,6 +158,8 @@ pub struct NodeConfig {
     pub listen: String,
     /// The shared secret that authenticates members to each other. May be empty.
     pub secret: String,
+    /// Limits who may connect, in place of a secret.
+    pub peer_filter: Option<PeerFilter>,
     /// Encrypts the connections between members.
     pub tls: Option<Arc<dyn PeerTls>>,
     /// Raft's timeouts.
@@ -186,6 +192,7 @@ impl NodeConfig {
             dir: dir.into(),
             listen: listen.into(),
             secret: String::new(),
+            peer_filter: None,
             tls: None,
             timings: RaftTimings::default(),
             silence: None,

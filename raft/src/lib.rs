@@ -55,7 +55,9 @@ pub use chain::Chain;
 pub use clock::{GroupClock, GroupTime};
 pub use codec::catalog::{Catalog, CatalogChange};
 pub use codec::witness::KeptLog;
-pub use config::{ClientAddress, Dependent, Identity, Limits, LoadProgress, NodeConfig, RaftTimings, Restart, Start};
+pub use config::{
+    ClientAddress, Dependent, Identity, Limits, LoadProgress, NodeConfig, PeerFilter, RaftTimings, Restart, Start,
+};
 pub use consensus::digests::digest_of_state;
 pub use consensus::followers::{SnapshotProgress, Trouble};
 pub use error::{CallError, ChangeError, NodeError, ProposeError, ReadError};

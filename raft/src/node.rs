@@ -153,7 +153,8 @@ impl Node {
         raft_config(&config.timings, config.timings.main_heartbeats())?;
         let promises = Promises::open(&config).await;
         let directory = Directory::new(config.identity);
-        let security = Security { secret: config.secret.clone(), tls: config.tls.clone() };
+        let security =
+            Security { secret: config.secret.clone(), filter: config.peer_filter.clone(), tls: config.tls.clone() };
         let transport = Transport::listen(directory, &config.listen, security, config.limits.frame_bytes)
             .await
             .map_err(|source| NodeError::Listen { addr: config.listen.clone(), source })?;

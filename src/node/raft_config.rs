@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_common::config::{Appendfsync, Settings, TlsMode};
+use quorate_common::socket_owner::is_own_user;
 use quorate_raft::{Identity, Limits, NodeConfig, PeerTls, RaftTimings};
 use quorate_shard::member::Member;
 use quorate_storage::checkpoint::CheckpointConfig;
@@ -15,7 +16,7 @@ use super::environment::MemberEnvironment;
 const HANG_AFTER_WRITE_TIMEOUTS: u32 = 12;
 
 /// The configuration of the member's log, its peer port and the meta group.
-pub(super) fn node_config(member: &Member, identity: Identity, environment: &dyn MemberEnvironment) -> NodeConfig {
+pub(super) fn node_config(member: &Arc<Member>, identity: Identity, environment: &dyn MemberEnvironment) -> NodeConfig {
     let settings = &member.settings;
     let mut config = NodeConfig::new(identity, settings.dir(), settings.peer());
 
@@ -24,6 +25,13 @@ pub(super) fn node_config(member: &Member, identity: Identity, environment: &dyn
     config.restart = Some(environment.restart());
     if settings.tls_replication() != TlsMode::No {
         config.tls = member.tls.clone().map(|tls| -> Arc<dyn PeerTls> { tls });
+    }
+
+    // The simulator has no system users.
+    if settings.secret().is_empty() && !cfg!(madsim) {
+        let member = Arc::downgrade(member);
+        let is_open = move || member.upgrade().is_some_and(|member| !member.has_passwords());
+        config.peer_filter = Some(Arc::new(move |dialler, port| is_open() || is_own_user(dialler, port)));
     }
 
     apply_settings(&mut config, settings);

@@ -106,7 +106,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "allocator",
             "memory",
-            "background env errors log_limit metrics offload pauses rates resp stop wire",
+            "background env errors log_limit metrics offload pauses rates resp socket_owner stop wire",
             "memory::limits compat",
             "config",
             "acl tls",

@@ -86,3 +86,12 @@ pub(super) fn foreign_origin() -> ApiError {
         "set admin-token to allow other requests",
     )
 }
+
+pub(super) fn foreign_user() -> ApiError {
+    ApiError::new(
+        403,
+        "foreign_user",
+        "clients need a password, so without an admin token this port serves only root and the member's system user",
+        "nothing was changed: use one of these users, or set admin-token",
+    )
+}

@@ -1,6 +1,6 @@
 //! One connection of the admin port, with its limits.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use axum::extract::Extension;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
+use quorate_common::socket_owner::is_own_user;
 use quorate_common::tls::{self, Tls};
 use quorate_raft::Pending;
 use tokio::net::TcpStream;
@@ -55,7 +56,9 @@ pub(super) async fn serve(
 /// The part of a connection's state that handlers see.
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) address: IpAddr,
+    pub(super) address: SocketAddr,
+    /// The address to which it has connected, unless the connection was broken at once.
+    port: Option<SocketAddr>,
     place: Mutex<Place>,
     /// Number of pieces of a backup that it has taken.
     pub(super) pieces: AtomicU64,
@@ -69,9 +72,14 @@ enum Place {
 }
 
 impl Connection {
-    pub(super) fn new(address: SocketAddr, pending: Pending) -> Self {
+    pub(super) fn new(address: SocketAddr, port: Option<SocketAddr>, pending: Pending) -> Self {
         let place = Mutex::new(Place::Other { _pending: pending });
-        Self { address: address.ip(), place, pieces: AtomicU64::new(0) }
+        Self { address, port, place, pieces: AtomicU64::new(0) }
+    }
+
+    /// Whether root or the member's system user has made it.
+    pub(super) fn is_of_own_user(&self) -> bool {
+        self.port.is_some_and(|port| is_own_user(self.address, port))
     }
 
     /// Other connections cannot replace this one from now on.

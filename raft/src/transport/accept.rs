@@ -67,6 +67,13 @@ async fn greet(stream: TcpStream, address: SocketAddr, shared: &Shared) -> Optio
         return None;
     }
 
+    if let Some(admits) = &shared.security.filter
+        && !admits(address, stream.local_addr().ok()?)
+    {
+        shared.log_rejection(address, "it is not of this member's system user: give all members the same 'secret'");
+        return None;
+    }
+
     match tokio::time::timeout(handshake::TIMEOUT, authenticate(stream, &shared.security)).await {
         Ok(Ok(authenticated)) => Some(authenticated),
         Ok(Err(error)) => {

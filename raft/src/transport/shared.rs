@@ -30,6 +30,7 @@ pub(super) type RunningService = (Spawner, Arc<dyn Service>);
 /// How members authenticate each other and encrypt their connections.
 pub(crate) struct Security {
     pub(crate) secret: String,
+    pub(crate) filter: Option<crate::config::PeerFilter>,
     pub(crate) tls: Option<Arc<dyn PeerTls>>,
 }
 

@@ -122,6 +122,12 @@ impl Member {
         self.meta.get()
     }
 
+    /// Whether clients need a password for the data of some tenant, or may need one once that is loaded.
+    pub fn has_passwords(&self) -> bool {
+        let is_guarded = |tenant: &Arc<Tenant>| tenant.users.is_unknown() || tenant.users.initial().is_none();
+        self.settings.requirepass().is_some() || self.tenants.all().iter().any(is_guarded)
+    }
+
     /// Adds a tenant whose primary shard will have the id `group`. It is loading.
     pub fn add_tenant(self: &Arc<Self>, group: GroupId, record: TenantRecord) -> Arc<Tenant> {
         let provision =

@@ -6,5 +6,6 @@ mod hostile;
 mod malformed;
 mod permissions;
 mod permits;
+mod system_users;
 mod tls;
 mod users;
