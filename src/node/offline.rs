@@ -38,9 +38,9 @@ pub use self::install::resume;
 #[cfg(not(madsim))]
 pub(crate) use self::recovery::Findings;
 pub use self::recovery::{Report, TenantReport, examine, recover};
+pub use self::restoring::restore;
 #[cfg(not(madsim))]
 pub(crate) use self::restoring::restore_loaded;
-pub use self::restoring::{restore, restore_with};
 #[cfg(not(madsim))]
 pub(crate) use super::layout::tenant_replicas;
 

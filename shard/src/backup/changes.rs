@@ -13,6 +13,7 @@ use quorate_keyspace::{
 };
 
 use super::history::Mark;
+use super::names::{BackupFiles, split_history, tenant_of};
 use super::segments::ArchiveStore;
 use super::utc;
 use super::witnesses::{Verdict, Witnesses};
@@ -34,7 +35,8 @@ pub enum Until {
 }
 
 impl Until {
-    fn includes(self, index: u64, time_ms: u64) -> bool {
+    /// Whether a change with this log index and time is early enough.
+    pub fn includes(self, index: u64, time_ms: u64) -> bool {
         match self {
             Self::Index(last) => index <= last,
             Self::Time(last) => time_ms <= last,
@@ -207,6 +209,27 @@ impl Changes {
         );
         Ok(())
     }
+}
+
+/// The archive beside the archive `other` that continues a tenant's state, in the same history. `None` if there is
+/// none, or if `other` is the folder of a member.
+///
+/// # Errors
+/// If the archives cannot be read.
+pub fn archive_beside(other: &Path, tenant: &str, view: &View) -> anyhow::Result<Option<PathBuf>> {
+    let Some(start) = Mark::of(view.change_position()) else { return Ok(None) };
+    let Some((files, name)) = BackupFiles::around(other) else { return Ok(None) };
+    let (history, _) = split_history(name);
+
+    for entry in objects::list(&files.dir, &files.prefix)? {
+        let listed = entry.name.strip_prefix(&files.prefix).unwrap_or_default();
+        let is_of_tenant = tenant_of(listed) == Some(tenant) && split_history(listed).0 == history;
+        let dir = files.named(listed);
+        if is_of_tenant && ArchiveStore::open(&dir)?.has_series(start.series) {
+            return Ok(Some(dir));
+        }
+    }
+    Ok(None)
 }
 
 /// Applies the records in `dir` to the state of a backup with its log index, and returns the new ones. `show` gets the

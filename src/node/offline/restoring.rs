@@ -14,8 +14,8 @@ use quorate_common::env::{Env, SystemEnv};
 use quorate_keyspace::{Restore, View};
 use quorate_raft::{Catalog, CatalogChange, Identity, Member, MemberId, NewGroup, NewNode};
 use quorate_shard::backup::changes::without_link;
-use quorate_shard::backup::{self, Facts};
-use quorate_shard::catalog::{DEFAULT_TENANT, RecordExtension};
+use quorate_shard::backup::{self, Facts, LoadedTenant};
+use quorate_shard::catalog::RecordExtension;
 use quorate_shard::objects;
 use quorate_shard::shard::engine::state_of;
 use quorate_storage::backup::Reader;
@@ -35,33 +35,20 @@ const MEMBER: MemberId = 1;
 /// # Errors
 /// If the file cannot be loaded, the directory is in use, or the disk fails. The text is for operators.
 pub fn restore(file: &Path, dir: &Path) -> anyhow::Result<(CreatedGroup, Facts)> {
-    restore_with(file, dir, |view, _| Ok((view, 0)))
-}
-
-/// Like [`restore`], after `change` has changed the backup's state. It gets that state and the backup's log index, and
-/// returns the new ones.
-///
-/// # Errors
-/// As [`restore`], and those of `change`.
-pub fn restore_with(
-    file: &Path,
-    dir: &Path,
-    change: impl FnOnce(View, u64) -> anyhow::Result<(View, u64)>,
-) -> anyhow::Result<(CreatedGroup, Facts)> {
     // The load comes first, so that an unloadable file does not become a group.
     let (view, facts) = backup::load(file)?;
-    restore_loaded(file, view, facts, dir, change)
+    restore_loaded(file, (view, 0), facts, dir, |_, tenant, index| Ok((tenant.alone, index)))
 }
 
-/// Like [`restore_with`], for a caller that has loaded the `view` of `default` from the file already.
+/// Like [`restore`], for a caller that has the state of `default` already, and the log index of its last change.
+/// `choose` gets the name, the state and the log index of each other tenant, and returns those to restore.
 pub(crate) fn restore_loaded(
     file: &Path,
-    view: View,
+    (view, changed_index): (View, u64),
     mut facts: Facts,
     dir: &Path,
-    change: impl FnOnce(View, u64) -> anyhow::Result<(View, u64)>,
+    mut choose: impl FnMut(&str, LoadedTenant, u64) -> anyhow::Result<(View, u64)>,
 ) -> anyhow::Result<(CreatedGroup, Facts)> {
-    let (view, changed_index) = change(view, facts.index)?;
     let view = first_state(view)?;
     facts.keys = view.keys();
 
@@ -86,7 +73,11 @@ pub(crate) fn restore_loaded(
         let catalog = if facts.tenants.is_empty() {
             Catalog::default()
         } else {
-            add_tenants(file, dir, node, draft, owner.for_raft())?
+            add_tenants(file, dir, node, draft, owner.for_raft(), |name, tenant, index| {
+                let (view, index) = choose(name, tenant, index)?;
+                facts.tenants.insert(name.to_owned(), view.keys());
+                Ok((view, index))
+            })?
         };
         Ok(node.add(draft, META_GROUP, &meta_group, catalog, &*state_of(view))?)
     })?;
@@ -118,18 +109,24 @@ fn check_is_empty(dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Writes a group into the `draft` for each tenant of the backup but `default`. Returns the catalog that lists them.
-fn add_tenants(file: &Path, dir: &Path, node: &NewNode, draft: &Path, identity: Identity) -> anyhow::Result<Catalog> {
+fn add_tenants(
+    file: &Path,
+    dir: &Path,
+    node: &NewNode,
+    draft: &Path,
+    identity: Identity,
+    mut choose: impl FnMut(&str, LoadedTenant, u64) -> anyhow::Result<(View, u64)>,
+) -> anyhow::Result<Catalog> {
     let mut catalog = Catalog::default();
-    let input = objects::open(file)?;
-    let is_wanted = |name: Option<&str>| name != Some(DEFAULT_TENANT);
+    backup::load_other_tenants(backup::flash_dir_for(file, dir), file, |tenant, head, loaded| {
+        let tenant = tenant.context("a tenant has no name")?;
+        let (view, index) = choose(&tenant.name, loaded, head.index)?;
 
-    backup::load_tenants_in(backup::flash_dir_for(file, dir), None, file, input, is_wanted, |tenant, head, view| {
         let id = catalog.next_id();
-        let group = NewGroup::dependent(identity, (head.term, head.leader, head.index));
+        let group = NewGroup::dependent(identity, (head.term, head.leader, index.max(head.index)));
         let state = state_of(first_state(view)?);
         node.add(&first_replica_dir(draft, id), id, &group, Catalog::default(), &*state)?;
 
-        let tenant = tenant.context("a tenant has no name")?;
         catalog.apply(&CatalogChange::Create(record_with_only_replica(MEMBER, tenant, RecordExtension::default())));
         Ok::<(), anyhow::Error>(())
     })?;

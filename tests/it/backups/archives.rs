@@ -3,14 +3,15 @@
 use std::fs;
 
 use quorate_testkit::backups::{files, take_backups, wait_file};
-use quorate_testkit::cli::{refuses, run};
+use quorate_testkit::cli::{refuses, run, said};
 use quorate_testkit::flash::wait_for_level;
 use quorate_testkit::replies::{has, ok};
 use quorate_testkit::tenants::{create, log_in, log_in_with};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, wait_until};
 
-use super::helpers::wait_archived;
+use super::helpers::{back_up_now, wait_archived};
 use crate::BINARY;
+use crate::common::quorate;
 
 fn count(conn: &mut Conn, times: usize) {
     (0..times).for_each(|_| assert!(conn.cmd("INCR n").unwrap().as_int().is_some()));
@@ -125,4 +126,34 @@ fn a_member_without_a_replica_archives_each_tenant_of_a_name_separately() {
     refuses(member, &format!("tenant restore copy {backup} --from shop --changes {other}"), "no changes that continue");
     run(member, &format!("tenant restore copy {backup} --from shop --changes {changes}"));
     has(&mut log_in_with(member, "copy", "shop"), "n", "10");
+}
+
+#[test]
+fn the_restore_of_a_cluster_applies_the_archives_of_all_tenants() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    take_backups(&mut cluster, 0);
+    let member = &mut cluster.members[0];
+    create(member, "shop --shards 2");
+    create(member, "cache");
+    let mut conns = [member.conn(), log_in(member, "shop")];
+    conns.iter_mut().for_each(|conn| ok(conn, "CONFIG SET change-log yes"));
+    conns.iter_mut().for_each(|conn| ok(conn, "SET early 1"));
+    wait_archived(member, "-changes", "early");
+    wait_archived(member, "-changes-shop", "early");
+
+    let backup = back_up_now(member);
+    conns.iter_mut().for_each(|conn| ok(conn, "MSET a later b later"));
+    let (changes, _) = wait_archived(member, "-changes", "later");
+    wait_archived(member, "-changes-shop", "later");
+    member.kill();
+
+    fs::remove_dir_all(&member.dir).unwrap();
+    let restored = quorate(&["restore", &backup, "--changes", &changes, "--dir", member.dir.to_str().unwrap()]);
+    let report = said(&restored);
+    assert!(report.contains("shop: 3 keys\n") && report.contains("cache: 0 keys, without later changes"), "{report}");
+    member.start();
+    member.wait_ready();
+    for mut conn in [member.conn(), log_in(member, "shop")] {
+        has(&mut conn, "b", "later");
+    }
 }

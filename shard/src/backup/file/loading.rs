@@ -96,6 +96,35 @@ pub fn load_tenants_in<E: From<FileError>>(
     )
 }
 
+/// The state of a tenant in a backup, in the two forms of [`load`] and [`load_for_changes`].
+pub struct LoadedTenant {
+    /// For a restore of the backup alone.
+    pub alone: View,
+    /// For a restore that goes on with the change log.
+    pub for_changes: View,
+}
+
+/// Like [`load_tenants_in`], for all tenants but `default`.
+///
+/// # Errors
+/// As [`load_tenants`].
+pub fn load_other_tenants<E: From<FileError>>(
+    flash_dir: &Path,
+    path: &Path,
+    mut take: impl FnMut(Option<&TenantRecord>, &Head, LoadedTenant) -> Result<(), E>,
+) -> Result<Facts, E> {
+    read_tenants(
+        path,
+        open(path)?,
+        |name| name != Some(DEFAULT_TENANT),
+        |reader| Ok(load_shard(flash_dir, None, path, reader)?),
+        |tenant, head, shards| {
+            let for_changes = join(path, &head, shards.iter().cloned().map(View::without_calls).collect())?;
+            take(tenant.as_ref(), &head, LoadedTenant { alone: join(path, &head, shards)?, for_changes })
+        },
+    )
+}
+
 fn load_shard(
     flash_dir: &Path,
     ram: Option<u64>,
