@@ -201,6 +201,9 @@ impl Session {
         // A client that ignores the error would take the keys of its present tenant for those of the other one.
         if checked.is_err() && !self.state.in_exec && names_other_tenant(&self.port, &self.shared, name) {
             self.log_in(None);
+            self.shared.clients.expect_authentication(&self.client, self.shared.settings.authentication_timeout());
+            // Without a user, no change of the users could end its subscriptions.
+            self.state.closing |= self.client.listens();
         }
         checked
     }

@@ -201,6 +201,13 @@ fn a_failed_login_to_a_tenant_leaves_the_client_without_any_keys() {
         fails(&mut conn, "AUTH wrong", "WRONGPASS");
         assert_eq!(conn.cmd("GET k").unwrap(), Value::Null);
     }
+
+    let mut subscriber = member.conn();
+    for line in ["HELLO 3", "SUBSCRIBE news"] {
+        subscriber.cmd(line).unwrap();
+    }
+    fails(&mut subscriber, "AUTH shop.default wrong", "WRONGPASS");
+    assert!(subscriber.read_to_end().unwrap().is_empty());
 }
 
 #[test]
