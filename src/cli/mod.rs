@@ -6,6 +6,7 @@
 //! to do next.
 
 mod admin;
+mod archives;
 mod arguments;
 mod backup;
 mod backup_input;

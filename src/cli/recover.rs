@@ -1,21 +1,19 @@
 //! `quorate restore` and `quorate recover`: work on the directory of a stopped member.
 
-use super::progress::Line;
-use quorate_keyspace::View;
-use quorate_shard::backup::changes::{Changes, Until, archive_beside, replay};
+use quorate_shard::backup::changes::Until;
 use quorate_shard::backup::{flash_dir_for, load_first, utc};
 use quorate_shard::catalog::DEFAULT_TENANT;
 use quorate_shard::objects;
 use quorate_shard::packing::{Compression, Packing};
-use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use clap::Args;
 use serde_json::json;
 
+use super::archives::Archives;
 use super::http;
 use super::key_file::KeyFile;
 use crate::node::offline::{self, Consent, CreatedGroup, Dropped, Findings, Recovery};
@@ -31,7 +29,8 @@ pub(super) struct Restore {
     /// Data directory of the new member; must be empty or missing
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Also apply the later changes: those beside automatic backups, or the folder 'changes' of a member
+    /// Also apply the later changes: any archive beside automatic backups, for all tenants; or the folder 'changes'
+    /// of a member, for 'default' alone
     #[arg(long, value_name = "DIR")]
     changes: Option<PathBuf>,
     /// Apply changes up to this time (2026-01-31T12:00:00Z) or log index, inclusive
@@ -66,58 +65,24 @@ impl Restore {
                 self.file.display()
             );
         }
-        // The changes put back the elements that are held for blocked clients, unless those were delivered.
-        let prepare: fn(View) -> View = if self.changes.is_some() { View::without_calls } else { |view| view };
-        let (view, facts) = load_first(flash_dir_for(&self.file, &self.dir), &self.file, prepare)?;
-        let default = match &self.changes {
-            Some(changes) => apply_changes(view, facts.index, changes, self.until)?,
-            None => (view, facts.index),
-        };
+        let load = |prepare| Ok(load_first(flash_dir_for(&self.file, &self.dir), &self.file, prepare)?);
+        let mut archives = Archives::new(self.changes.as_deref(), self.until)?;
+        let (default, facts) = archives.load_default(load)?;
+        let continue_other = |name: &str, tenant, index| archives.continue_other(name, tenant, index);
+        let (made, facts) = offline::restore_loaded(&self.file, default, facts, &self.dir, continue_other)?;
 
-        // An index means nothing in the log of another tenant.
-        let until = match self.until {
-            Some(Until::Index(_)) => Some(Until::Time(default.0.now_ms())),
-            until => until,
-        };
-        let mut continued = BTreeSet::new();
-        let (made, facts) = offline::restore_loaded(&self.file, default, facts, &self.dir, |name, tenant, index| {
-            let archive = self.changes.as_deref().map(|changes| archive_beside(changes, name, &tenant.for_changes));
-            match archive.transpose()?.flatten() {
-                Some(archive) if until.is_none_or(|until| until.includes(index, tenant.for_changes.now_ms())) => {
-                    eprintln!("Tenant {}:", name.escape_debug());
-                    continued.insert(name.to_owned());
-                    apply_changes(tenant.for_changes, index, &archive, until).with_context(|| {
-                        format!(
-                            "cannot apply the changes of the tenant {name}; an index for --until is one of 'default'"
-                        )
-                    })
-                }
-                _ => Ok((tenant.alone, index)),
-            }
-        })?;
+        let lacking = archives.lacking();
         if self.json {
-            http::print_json(&json!({ "made": made, "backup": facts }));
+            http::print_json(&json!({ "made": made, "backup": facts, "without_changes": lacking }));
             return Ok(());
         }
         println!("Created a new cluster in {} with {} keys.\n", self.dir.display(), facts.keys);
         for (name, keys) in &facts.tenants {
-            let lacks_changes = self.changes.is_some() && !continued.contains(name);
-            let age = if lacks_changes { ", without later changes, because no archive continues it" } else { "" };
-            println!("  tenant  {}: {keys} keys{age}", name.escape_debug());
+            println!("  tenant  {}: {keys} keys", name.escape_debug());
         }
         print!("{}", next_steps(&made, &self.dir));
         Ok(())
     }
-}
-
-/// Applies the changes in `dir` to a state with its log index, and shows the progress.
-fn apply_changes(view: View, index: u64, dir: &Path, until: Option<Until>) -> anyhow::Result<(View, u64)> {
-    let opened = Changes::open(dir, &view, index, until)?;
-    let mut line = Line::new();
-    let show = |index, time_ms| line.show(&format!("applying the changes of entry {index}, {}", utc(time_ms)));
-    let (view, index) = replay((view, index), dir, until, show)?;
-    line.end(&opened.describe_end(index, view.now_ms()));
-    Ok((view, index))
 }
 
 /// Rebuild a single-member cluster from surviving members after permanent loss of the majority

@@ -211,6 +211,11 @@ impl Changes {
     }
 }
 
+/// The tenant whose archive this is. `None` for any other folder, such as the change log of a member.
+pub fn tenant_of_archive(dir: &Path) -> Option<&str> {
+    tenant_of(BackupFiles::around(dir)?.1)
+}
+
 /// The archive beside the archive `other` that continues a tenant's state, in the same history. `None` if there is
 /// none, or if `other` is the folder of a member.
 ///

@@ -143,14 +143,14 @@ fn the_restore_of_a_cluster_applies_the_archives_of_all_tenants() {
 
     let backup = back_up_now(member);
     conns.iter_mut().for_each(|conn| ok(conn, "MSET a later b later"));
-    let (changes, _) = wait_archived(member, "-changes", "later");
-    wait_archived(member, "-changes-shop", "later");
+    wait_archived(member, "-changes", "later");
+    let (changes, _) = wait_archived(member, "-changes-shop", "later");
     member.kill();
 
     fs::remove_dir_all(&member.dir).unwrap();
     let restored = quorate(&["restore", &backup, "--changes", &changes, "--dir", member.dir.to_str().unwrap()]);
     let report = said(&restored);
-    assert!(report.contains("shop: 3 keys\n") && report.contains("cache: 0 keys, without later changes"), "{report}");
+    assert!(report.contains("shop: 3 keys\n") && report.contains("cache gets no later changes"), "{report}");
     member.start();
     member.wait_ready();
     for mut conn in [member.conn(), log_in(member, "shop")] {

@@ -1,0 +1,108 @@
+//! Finds and applies the changes of each tenant for `quorate restore`.
+
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use quorate_keyspace::View;
+use quorate_shard::backup::changes::{Changes, Until, archive_beside, replay, tenant_of_archive};
+use quorate_shard::backup::{Facts, LoadedTenant, utc};
+use quorate_shard::catalog::DEFAULT_TENANT;
+
+use super::progress::Line;
+
+/// A state, and the log index that it includes.
+type State = (View, u64);
+
+/// The folder of `--changes`, and the archives beside it.
+pub(super) struct Archives<'a> {
+    given: Option<&'a Path>,
+    until: Option<Until>,
+    /// The time that `default` has reached.
+    default_ms: u64,
+    lacking: Vec<String>,
+}
+
+fn is_of_default(dir: &Path) -> bool {
+    tenant_of_archive(dir).is_none_or(|tenant| tenant == DEFAULT_TENANT)
+}
+
+impl<'a> Archives<'a> {
+    pub(super) fn new(given: Option<&'a Path>, until: Option<Until>) -> anyhow::Result<Self> {
+        ensure!(
+            given.is_none_or(is_of_default) || !matches!(until, Some(Until::Index(_))),
+            "an index for --until needs the changes of the tenant 'default'; nothing was changed. Pass a time"
+        );
+        Ok(Self { given, until, default_ms: 0, lacking: Vec::new() })
+    }
+
+    /// Loads `default`, and applies its changes. `load` reads the backup, and prepares each shard with a function.
+    pub(super) fn load_default(
+        &mut self,
+        load: impl Fn(fn(View) -> View) -> anyhow::Result<(View, Facts)>,
+    ) -> anyhow::Result<(State, Facts)> {
+        if let Some(given) = self.given {
+            // The changes put back the elements that are held for blocked clients, unless those were delivered.
+            let (view, facts) = load(View::without_calls)?;
+            let archive = if is_of_default(given) {
+                Some(given.to_owned())
+            } else {
+                archive_beside(given, DEFAULT_TENANT, &view)?
+            };
+            if let Some(archive) = archive {
+                let state = apply_changes(view, facts.index, &archive, self.until)?;
+                self.default_ms = state.0.now_ms();
+                return Ok((state, facts));
+            }
+            self.report_lack(DEFAULT_TENANT);
+        }
+
+        let (view, facts) = load(|view| view)?;
+        Ok(((view, facts.index), facts))
+    }
+
+    /// Applies the changes of another tenant, if it has an archive.
+    pub(super) fn continue_other(&mut self, name: &str, tenant: LoadedTenant, index: u64) -> anyhow::Result<State> {
+        let Some(given) = self.given else { return Ok((tenant.alone, index)) };
+        let Some(archive) = archive_beside(given, name, &tenant.for_changes)? else {
+            self.report_lack(name);
+            return Ok((tenant.alone, index));
+        };
+
+        // An index means nothing in the log of another tenant.
+        let until = match self.until {
+            Some(Until::Index(_)) => Some(Until::Time(self.default_ms.max(tenant.for_changes.now_ms()))),
+            until => until,
+        };
+        eprintln!("Tenant {}:", name.escape_debug());
+        apply_changes(tenant.for_changes, index, &archive, until).with_context(|| {
+            format!(
+                "cannot apply the changes of the tenant {name}. Pass an earlier time, or move {} away and restore that \
+                 tenant afterwards with 'quorate tenant restore', to which the following applies",
+                archive.display()
+            )
+        })
+    }
+
+    /// The tenants of the backup that have got no changes, although the operator has passed some.
+    pub(super) fn lacking(self) -> Vec<String> {
+        self.lacking
+    }
+
+    fn report_lack(&mut self, name: &str) {
+        let shown = name.escape_debug();
+        eprintln!(
+            "Warning: the tenant {shown} gets no later changes, because no archive beside --changes continues it."
+        );
+        self.lacking.push(name.to_owned());
+    }
+}
+
+/// Applies the changes in `dir` to a state with its log index, and shows the progress.
+fn apply_changes(view: View, index: u64, dir: &Path, until: Option<Until>) -> anyhow::Result<State> {
+    let opened = Changes::open(dir, &view, index, until)?;
+    let mut line = Line::new();
+    let show = |index, time_ms| line.show(&format!("applying the changes of entry {index}, {}", utc(time_ms)));
+    let (view, index) = replay((view, index), dir, until, show)?;
+    line.end(&opened.describe_end(index, view.now_ms()));
+    Ok((view, index))
+}
