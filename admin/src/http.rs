@@ -443,6 +443,7 @@ async fn guard(
             return refuse(foreign_origin());
         }
     } else if path != "/livez" && path != "/readyz" && !site_health::has(path) {
+        let is_scrape = request.method() == "GET" && path.ends_with("/metrics");
         let allowed = match &app.config.token {
             Some(token) => {
                 let given = request.headers().get(header::AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
@@ -461,7 +462,7 @@ async fn guard(
                     checked
                 })
             }
-            None if path != "/metrics" && app.has_passwords() && !connection.is_of_own_user() => Err(foreign_user()),
+            None if !is_scrape && app.has_passwords() && !connection.is_of_own_user() => Err(foreign_user()),
             None => check_origin(request.headers()),
         };
         if let Err(error) = allowed.and_then(|()| connection.authorize(&app.authorized)) {

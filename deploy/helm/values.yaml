@@ -71,7 +71,7 @@ tls:
 service:
   type: ClusterIP
   annotations: {}
-  # Open the ports 26379 and 7101.
+  # Open the ports 26379 and 7101. With TLS, both require it.
   sentinel: false
   cluster: false
 

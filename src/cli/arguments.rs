@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use quorate_common::config::{SENSITIVE, specs};
 
 /// The flags with a secret that are no settings.
-const SECRET_FLAGS: [&str; 3] = ["token", "source-password", "site-password"];
+const SECRET_FLAGS: [&str; 4] = ["token", "site-token", "source-password", "site-password"];
 /// The position of `arg_start` in `/proc/self/stat`, among the fields after the name of the program.
 const ARG_START_FIELD: usize = 45;
 

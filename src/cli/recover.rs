@@ -1,7 +1,7 @@
 //! `quorate restore` and `quorate recover`: work on the directory of a stopped member.
 
 use quorate_shard::backup::changes::Until;
-use quorate_shard::backup::{flash_dir_for, load_first, utc};
+use quorate_shard::backup::{flash_dir_for, load_first};
 use quorate_shard::catalog::DEFAULT_TENANT;
 use quorate_shard::objects;
 use quorate_shard::packing::{Compression, Packing};

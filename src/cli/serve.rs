@@ -28,7 +28,7 @@ const AFTER_HELP: &str = "Start all members of a new cluster with the same --ini
 
 With --bootstrap, a member creates a cluster of its own. \
                           Remove this flag after the first start: if the data directory is ever empty again, the \
-                          member creates a second, empty cluster.
+                          member creates a second, empty cluster, unless other members call it.
 
 The configuration file accepts every setting under \
                           the same name, as TOML (port = 7001) or in the format of redis.conf (port 7001). Flags override the file. Sizes accept units (64mb, \

@@ -117,6 +117,8 @@ fn no_line_of_a_redis_conf_risks_acknowledged_writes() {
     let settings = load("redis.conf", "appendonly yes\nappendfsync everysec\n").unwrap();
     assert_eq!(settings.get("appendfsync").unwrap(), "always");
     assert!(settings.warnings().concat().contains("use --appendfsync"), "{:?}", settings.warnings());
+    settings.apply(&settings.plan(&[(b"appendfsync", b"everysec")]).unwrap()).unwrap();
+    assert!(settings.rewrite().unwrap_err().to_string().contains("cannot weaken appendfsync"));
     assert_eq!(load("a.toml", "appendfsync = 'everysec'").unwrap().get("appendfsync").unwrap(), "everysec");
 }
 

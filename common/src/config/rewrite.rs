@@ -27,6 +27,12 @@ pub enum RewriteError {
     /// The file would contain a secret, and others can read it.
     #[error("ERR Rewriting config file: other users could read {0}: make the file readable only for its owner")]
     Readable(&'static str),
+    /// The next start would ignore the line.
+    #[error(
+        "ERR Rewriting config file: a redis.conf cannot weaken appendfsync; nothing was written. Start the member with \
+         --appendfsync or QUORATE_APPENDFSYNC"
+    )]
+    WeakAppendfsync,
 }
 
 impl Settings {
@@ -52,6 +58,12 @@ impl Settings {
                 index == Id::ReportedVersion as usize && self.is_given(index) && !written.is_given(index);
             if stays_out || value == written.text_at(index) && !overrides_cluster {
                 continue;
+            }
+            if is_of_redis && index == Id::Appendfsync as usize {
+                if self.is_by_flag(index) {
+                    continue;
+                }
+                return Err(RewriteError::WeakAppendfsync);
             }
             // An included file may have stricter permissions.
             let mut names = text.split(|byte| *byte == b'\n').filter_map(name_of);

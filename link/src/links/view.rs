@@ -94,7 +94,7 @@ impl Links {
     pub fn warning(&self) -> Option<String> {
         if self.sites().is_some_and(|sites| sites.is_removed() || sites.is_paused()) {
             return Some(
-                "the tenant rejects writes, because its site is leaving or was removed: see 'quorate site status'"
+                "the tenant rejects writes, because its site is leaving, or was removed or rolled back: see 'quorate site status'"
                     .into(),
             );
         }

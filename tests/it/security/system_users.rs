@@ -38,9 +38,13 @@ fn a_password_keeps_other_system_users_from_the_admin_port_and_the_peer_port() {
         assert!(ask_as_nobody(member.admin, "/v1/export").contains(" 200 "));
 
         set_password(member);
-        for (path, status) in
-            [("/v1/export", " 403 "), ("/v1/backup", " 403 "), ("/metrics", " 200 "), ("/livez", " 200 ")]
-        {
+        for (path, status) in [
+            ("/v1/export", " 403 "),
+            ("/v1/backup", " 403 "),
+            ("/metrics", " 200 "),
+            ("/v1/tenants/default/metrics", " 200 "),
+            ("/livez", " 200 "),
+        ] {
             assert!(ask_as_nobody(member.admin, path).contains(status), "{path}");
         }
         assert!(member.ask("/v1/status").unwrap().is_ok());
