@@ -647,7 +647,16 @@ impl Plan {
         if can_fence && Chance::new(seed.rotate_left(27)).one_in(2) {
             plan.use_recorders();
         }
+        // The backlog of transactions across shards must drain within the time for the recovery.
+        if plan.has_shards && plan.latency_ms.1 > 10 {
+            plan.widen_log();
+        }
         plan
+    }
+
+    /// Lets the log take more than a few units in each round trip.
+    fn widen_log(&mut self) {
+        self.tuning.batch_units = self.tuning.batch_units.max(8_usize.div_ceil(self.tuning.in_flight));
     }
 
     /// The plan of a seed for one cluster. Scenarios and mutants adjust it.
@@ -770,9 +779,9 @@ impl Plan {
             plan.has_shards = Chance::new(seed.rotate_left(28)).one_in(2);
             plan.has_key_order = plan.has_shards && Chance::new(seed.rotate_left(20)).one_in(3);
         }
-        // Without faults no write may time out, so the log must take more than a few in each round trip.
+        // Without faults no write may time out.
         if plan.faults.is_empty() {
-            plan.tuning.batch_units = plan.tuning.batch_units.max(8_usize.div_ceil(plan.tuning.in_flight));
+            plan.widen_log();
             // A transaction on three shards takes five rounds of the log, each up to 400 ms here. That needs the
             // default timeout.
             if plan.has_shards && (plan.latency_ms.1 > 10 || plan.tuning.step_us > 0) {
