@@ -91,7 +91,7 @@ impl View {
         let why = if self.shadow_state.unrecorded.is_some() {
             return Err(RECORDING);
         } else if sites.refusal(self.level).is_some() {
-            "this site is leaving, or was removed or rolled back. Join through another site".to_owned()
+            "this site is leaving or was removed. Join through another site".to_owned()
         } else if databases != self.databases() {
             format!("the sites have {} databases, but the new one has {databases}. Give it as many", self.databases())
         } else if others().any(|other| other.name == site.name) {
