@@ -177,7 +177,8 @@ fn an_import_survives_the_death_of_leaders_and_is_invisible_meanwhile() {
 fn a_file_of_redis_in_the_wrong_place_gets_advice_and_a_backup_goes_to_a_pipe() {
     let cluster = group(1, "");
     let root = cluster.root();
-    let (rdb, backup) = (root.join("dump.rdb"), root.join("piped.backup"));
+    let rdb = root.join("dump.rdb");
+    let backup = root.join("piped.backup");
     fs::write(&rdb, b"REDIS0003\x00\x01k\x01v\xff").unwrap();
     let advice = format!("quorate import {}", rdb.display());
     assert!(

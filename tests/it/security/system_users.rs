@@ -14,7 +14,8 @@ const NOBODY: u32 = 65534;
 
 /// Sends a request as another system user, and returns the first line of the response.
 fn ask_as_nobody(address: SocketAddr, path: &str) -> String {
-    let (host, port) = (address.ip(), address.port());
+    let host = address.ip();
+    let port = address.port();
     let script = format!("exec 3<>/dev/tcp/{host}/{port}; printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; head -n 1 <&3");
     let output = Command::new("bash").args(["-c", &script]).uid(NOBODY).current_dir("/").output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
