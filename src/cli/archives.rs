@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use quorate_keyspace::View;
-use quorate_shard::backup::changes::{Changes, Until, archive_beside, replay, tenant_of_archive};
-use quorate_shard::backup::{Facts, LoadedTenant, utc};
+use quorate_shard::backup::changes::{ArchiveList, Changes, Until, replay, tenant_of_archive};
+use quorate_shard::backup::{Facts, LoadedShards, utc};
 use quorate_shard::catalog::DEFAULT_TENANT;
 
 use super::progress::Line;
@@ -16,6 +16,7 @@ type State = (View, u64);
 /// The folder of `--changes`, and the archives beside it.
 pub(super) struct Archives<'a> {
     given: Option<&'a Path>,
+    list: ArchiveList,
     until: Option<Until>,
     /// The time that `default` has reached.
     default_ms: u64,
@@ -32,7 +33,8 @@ impl<'a> Archives<'a> {
             given.is_none_or(is_of_default) || !matches!(until, Some(Until::Index(_))),
             "an index for --until needs the changes of the tenant 'default'; nothing was changed. Pass a time"
         );
-        Ok(Self { given, until, default_ms: 0, lacking: Vec::new() })
+        let list = given.map(ArchiveList::around).transpose()?.unwrap_or_default();
+        Ok(Self { given, list, until, default_ms: 0, lacking: Vec::new() })
     }
 
     /// Loads `default`, and applies its changes. `load` reads the backup, and prepares each shard with a function.
@@ -43,13 +45,10 @@ impl<'a> Archives<'a> {
         if let Some(given) = self.given {
             // The changes put back the elements that are held for blocked clients, unless those were delivered.
             let (view, facts) = load(View::without_calls)?;
-            let archive = if is_of_default(given) {
-                Some(given.to_owned())
-            } else {
-                archive_beside(given, DEFAULT_TENANT, &view)?
-            };
+            let archive =
+                if is_of_default(given) { Some(given) } else { self.list.continuing(DEFAULT_TENANT, &view)? };
             if let Some(archive) = archive {
-                let state = apply_changes(view, facts.index, &archive, self.until)?;
+                let state = apply_changes(view, facts.index, archive, self.until)?;
                 self.default_ms = state.0.now_ms();
                 return Ok((state, facts));
             }
@@ -61,20 +60,26 @@ impl<'a> Archives<'a> {
     }
 
     /// Applies the changes of another tenant, if it has an archive.
-    pub(super) fn continue_other(&mut self, name: &str, tenant: LoadedTenant, index: u64) -> anyhow::Result<State> {
-        let Some(given) = self.given else { return Ok((tenant.alone, index)) };
-        let Some(archive) = archive_beside(given, name, &tenant.for_changes)? else {
+    pub(super) fn continue_other(&mut self, name: &str, shards: &LoadedShards<'_>) -> anyhow::Result<State> {
+        let index = shards.head.index;
+        if self.given.is_some() {
+            let view = shards.join(View::without_calls)?;
+            if let Some(archive) = self.list.continuing(name, &view)? {
+                return self.apply_to_other(name, (view, index), archive);
+            }
             self.report_lack(name);
-            return Ok((tenant.alone, index));
-        };
+        }
+        Ok((shards.join(|view| view)?, index))
+    }
 
+    fn apply_to_other(&self, name: &str, (view, index): State, archive: &Path) -> anyhow::Result<State> {
         // An index means nothing in the log of another tenant.
         let until = match self.until {
-            Some(Until::Index(_)) => Some(Until::Time(self.default_ms.max(tenant.for_changes.now_ms()))),
+            Some(Until::Index(_)) => Some(Until::Time(self.default_ms.max(view.now_ms()))),
             until => until,
         };
         eprintln!("Tenant {}:", name.escape_debug());
-        apply_changes(tenant.for_changes, index, &archive, until).with_context(|| {
+        apply_changes(view, index, archive, until).with_context(|| {
             format!(
                 "cannot apply the changes of the tenant {name}. Pass an earlier time, or move {} away and restore that \
                  tenant afterwards with 'quorate tenant restore', to which the following applies",
@@ -99,10 +104,10 @@ impl<'a> Archives<'a> {
 
 /// Applies the changes in `dir` to a state with its log index, and shows the progress.
 fn apply_changes(view: View, index: u64, dir: &Path, until: Option<Until>) -> anyhow::Result<State> {
-    let opened = Changes::open(dir, &view, index, until)?;
+    let changes = Changes::open(dir, &view, index, until)?;
     let mut line = Line::new();
     let show = |index, time_ms| line.show(&format!("applying the changes of entry {index}, {}", utc(time_ms)));
-    let (view, index) = replay((view, index), dir, until, show)?;
-    line.end(&opened.describe_end(index, view.now_ms()));
+    let (view, index) = replay(view, &changes, show)?;
+    line.end(&changes.describe_end(index, view.now_ms()));
     Ok((view, index))
 }

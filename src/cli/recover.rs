@@ -68,8 +68,9 @@ impl Restore {
         let load = |prepare| Ok(load_first(flash_dir_for(&self.file, &self.dir), &self.file, prepare)?);
         let mut archives = Archives::new(self.changes.as_deref(), self.until)?;
         let (default, facts) = archives.load_default(load)?;
-        let continue_other = |name: &str, tenant, index| archives.continue_other(name, tenant, index);
-        let (made, facts) = offline::restore_loaded(&self.file, default, facts, &self.dir, continue_other)?;
+        let (made, facts) = offline::restore(&self.file, default, facts, &self.dir, |name, shards| {
+            archives.continue_other(name, shards)
+        })?;
 
         let lacking = archives.lacking();
         if self.json {

@@ -13,6 +13,7 @@ mod completeness;
 mod diagnosis;
 mod install;
 mod recovery;
+#[cfg(not(madsim))]
 mod restoring;
 mod survey;
 #[cfg(not(madsim))]
@@ -38,9 +39,8 @@ pub use self::install::resume;
 #[cfg(not(madsim))]
 pub(crate) use self::recovery::Findings;
 pub use self::recovery::{Report, TenantReport, examine, recover};
-pub use self::restoring::restore;
 #[cfg(not(madsim))]
-pub(crate) use self::restoring::restore_loaded;
+pub(crate) use self::restoring::restore;
 #[cfg(not(madsim))]
 pub(crate) use super::layout::tenant_replicas;
 

@@ -35,8 +35,7 @@ pub enum Until {
 }
 
 impl Until {
-    /// Whether a change with this log index and time is early enough.
-    pub fn includes(self, index: u64, time_ms: u64) -> bool {
+    fn includes(self, index: u64, time_ms: u64) -> bool {
         match self {
             Self::Index(last) => index <= last,
             Self::Time(last) => time_ms <= last,
@@ -216,39 +215,46 @@ pub fn tenant_of_archive(dir: &Path) -> Option<&str> {
     tenant_of(BackupFiles::around(dir)?.1)
 }
 
-/// The archive beside the archive `other` that continues a tenant's state, in the same history. `None` if there is
-/// none, or if `other` is the folder of a member.
-///
-/// # Errors
-/// If the archives cannot be read.
-pub fn archive_beside(other: &Path, tenant: &str, view: &View) -> anyhow::Result<Option<PathBuf>> {
-    let Some(start) = Mark::of(view.change_position()) else { return Ok(None) };
-    let Some((files, name)) = BackupFiles::around(other) else { return Ok(None) };
-    let (history, _) = split_history(name);
+/// The archives of one history in one place, each with its tenant.
+#[derive(Default)]
+pub struct ArchiveList(Vec<(String, PathBuf)>);
 
-    for entry in objects::list(&files.dir, &files.prefix)? {
-        let listed = entry.name.strip_prefix(&files.prefix).unwrap_or_default();
-        let is_of_tenant = tenant_of(listed) == Some(tenant) && split_history(listed).0 == history;
-        let dir = files.named(listed);
-        if is_of_tenant && ArchiveStore::open(&dir)?.has_series(start.series) {
-            return Ok(Some(dir));
-        }
+impl ArchiveList {
+    /// Lists an archive and those beside it. The list is empty if `archive` is the folder of a member.
+    ///
+    /// # Errors
+    /// If the folder around it cannot be read.
+    pub fn around(archive: &Path) -> anyhow::Result<Self> {
+        let Some((files, name)) = BackupFiles::around(archive) else { return Ok(Self::default()) };
+        let (history, _) = split_history(name);
+
+        let entries = objects::list(&files.dir, &files.prefix)?;
+        let names = entries.iter().filter_map(|entry| entry.name.strip_prefix(&files.prefix));
+        let of_history = names.filter(|name| split_history(name).0 == history);
+        Ok(Self(of_history.filter_map(|name| Some((tenant_of(name)?.to_owned(), files.named(name)))).collect()))
     }
-    Ok(None)
+
+    /// The archive that continues a tenant's state, if there is one.
+    ///
+    /// # Errors
+    /// If an archive of that tenant cannot be read.
+    pub fn continuing(&self, tenant: &str, view: &View) -> anyhow::Result<Option<&Path>> {
+        let Some(start) = Mark::of(view.change_position()) else { return Ok(None) };
+        for (_, dir) in self.0.iter().filter(|(owner, _)| owner == tenant) {
+            if ArchiveStore::open(dir)?.has_series(start.series) {
+                return Ok(Some(dir));
+            }
+        }
+        Ok(None)
+    }
 }
 
-/// Applies the records in `dir` to the state of a backup with its log index, and returns the new ones. `show` gets the
+/// Applies changes to the state for which they were opened, and returns the new state and log index. `show` gets the
 /// index and the time of some records.
 ///
 /// # Errors
 /// If the records do not continue the backup without a gap. The text is for operators.
-pub fn replay(
-    (view, index): (View, u64),
-    dir: &Path,
-    until: Option<Until>,
-    mut show: impl FnMut(u64, u64),
-) -> anyhow::Result<(View, u64)> {
-    let changes = Changes::open(dir, &view, index, until)?;
+pub fn replay(view: View, changes: &Changes, mut show: impl FnMut(u64, u64)) -> anyhow::Result<(View, u64)> {
     let mut keyspace = Keyspace::from_view(&without_link(view)?.without_waiting_events());
     // The cluster may have been upgraded after the backup, so its changes may need the commands and limits of a later
     // level.

@@ -75,9 +75,8 @@ pub use compat::{Cut, load_each};
 #[doc(hidden)]
 pub use file::WriteBack;
 pub use file::{
-    Existing, Facts, FileError, LoadedTenant, Saved, facts, flash_dir_for, load, load_first, load_for_changes,
-    load_other_tenants, load_tenants, load_tenants_in, no_such_tenant, run_at_low_priority, save, save_packed, unpack,
-    utc,
+    Existing, Facts, FileError, LoadedShards, Saved, facts, flash_dir_for, load, load_first, load_shards_in,
+    load_tenants, load_tenants_in, no_such_tenant, run_at_low_priority, save, save_packed, unpack, utc,
 };
 #[cfg(not(madsim))]
 pub use list::{ListedBackup, ListedChanges, SurveyedBackup, list, survey};

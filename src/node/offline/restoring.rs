@@ -14,8 +14,8 @@ use quorate_common::env::{Env, SystemEnv};
 use quorate_keyspace::{Restore, View};
 use quorate_raft::{Catalog, CatalogChange, Identity, Member, MemberId, NewGroup, NewNode};
 use quorate_shard::backup::changes::without_link;
-use quorate_shard::backup::{self, Facts, LoadedTenant};
-use quorate_shard::catalog::RecordExtension;
+use quorate_shard::backup::{self, Facts, LoadedShards};
+use quorate_shard::catalog::{DEFAULT_TENANT, RecordExtension};
 use quorate_shard::objects;
 use quorate_shard::shard::engine::state_of;
 use quorate_storage::backup::Reader;
@@ -30,24 +30,17 @@ use crate::node::{META_GROUP, users};
 /// The id of the new cluster's member.
 const MEMBER: MemberId = 1;
 
-/// Creates a new single-member group from a backup, in a directory that belongs to no member.
+/// Creates a new single-member group from a backup, in a directory that belongs to no member. The caller has loaded the
+/// state of `default`, with the log index of its last change. `choose` returns the same for each other tenant.
 ///
 /// # Errors
 /// If the file cannot be loaded, the directory is in use, or the disk fails. The text is for operators.
-pub fn restore(file: &Path, dir: &Path) -> anyhow::Result<(CreatedGroup, Facts)> {
-    // The load comes first, so that an unloadable file does not become a group.
-    let (view, facts) = backup::load(file)?;
-    restore_loaded(file, (view, 0), facts, dir, |_, tenant, index| Ok((tenant.alone, index)))
-}
-
-/// Like [`restore`], for a caller that has the state of `default` already, and the log index of its last change.
-/// `choose` gets the name, the state and the log index of each other tenant, and returns those to restore.
-pub(crate) fn restore_loaded(
+pub(crate) fn restore(
     file: &Path,
     (view, changed_index): (View, u64),
     mut facts: Facts,
     dir: &Path,
-    mut choose: impl FnMut(&str, LoadedTenant, u64) -> anyhow::Result<(View, u64)>,
+    mut choose: impl FnMut(&str, &LoadedShards<'_>) -> anyhow::Result<(View, u64)>,
 ) -> anyhow::Result<(CreatedGroup, Facts)> {
     let view = first_state(view)?;
     facts.keys = view.keys();
@@ -73,8 +66,8 @@ pub(crate) fn restore_loaded(
         let catalog = if facts.tenants.is_empty() {
             Catalog::default()
         } else {
-            add_tenants(file, dir, node, draft, owner.for_raft(), |name, tenant, index| {
-                let (view, index) = choose(name, tenant, index)?;
+            add_tenants(file, dir, node, draft, owner.for_raft(), |name, shards| {
+                let (view, index) = choose(name, shards)?;
                 facts.tenants.insert(name.to_owned(), view.keys());
                 Ok((view, index))
             })?
@@ -115,12 +108,16 @@ fn add_tenants(
     node: &NewNode,
     draft: &Path,
     identity: Identity,
-    mut choose: impl FnMut(&str, LoadedTenant, u64) -> anyhow::Result<(View, u64)>,
+    mut choose: impl FnMut(&str, &LoadedShards<'_>) -> anyhow::Result<(View, u64)>,
 ) -> anyhow::Result<Catalog> {
     let mut catalog = Catalog::default();
-    backup::load_other_tenants(backup::flash_dir_for(file, dir), file, |tenant, head, loaded| {
+    let input = objects::open(file)?;
+    let is_wanted = |name: Option<&str>| name != Some(DEFAULT_TENANT);
+
+    backup::load_shards_in(backup::flash_dir_for(file, dir), None, file, input, is_wanted, |tenant, shards| {
+        let head = shards.head;
         let tenant = tenant.context("a tenant has no name")?;
-        let (view, index) = choose(&tenant.name, loaded, head.index)?;
+        let (view, index) = choose(&tenant.name, &shards)?;
 
         let id = catalog.next_id();
         let group = NewGroup::dependent(identity, (head.term, head.leader, index.max(head.index)));

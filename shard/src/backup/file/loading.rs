@@ -34,15 +34,6 @@ pub fn load(path: &Path) -> Result<(View, Facts), FileError> {
     load_first(scratch_dir(path), path, |view| view)
 }
 
-/// Like [`load`], for a state that the change log continues. It drops the elements that are held for blocked clients,
-/// because the changes put back those that were not delivered.
-///
-/// # Errors
-/// As [`load`].
-pub fn load_for_changes(path: &Path) -> Result<(View, Facts), FileError> {
-    load_first(scratch_dir(path), path, View::without_calls)
-}
-
 /// Like [`load`], with the nameless file in `flash_dir`. `prepare` can change the state of each shard before they are
 /// joined.
 ///
@@ -87,41 +78,47 @@ pub fn load_tenants_in<E: From<FileError>>(
     is_wanted: impl FnMut(Option<&str>) -> bool,
     mut take: impl FnMut(Option<&TenantRecord>, &Head, View) -> Result<(), E>,
 ) -> Result<Facts, E> {
+    load_shards_in(flash_dir, ram, path, input, is_wanted, |tenant, shards| {
+        take(tenant, shards.head, shards.join(|view| view)?)
+    })
+}
+
+/// The shards of one tenant in a backup.
+pub struct LoadedShards<'a> {
+    path: &'a Path,
+    /// The head of the tenant's first shard.
+    pub head: &'a Head,
+    views: Vec<View>,
+}
+
+impl LoadedShards<'_> {
+    /// Returns the tenant's state. `prepare` can change the state of each shard first.
+    ///
+    /// # Errors
+    /// If the shards do not fit together.
+    pub fn join(&self, prepare: fn(View) -> View) -> Result<View, FileError> {
+        join(self.path, self.head, self.views.iter().cloned().map(prepare).collect())
+    }
+}
+
+/// Like [`load_tenants_in`], for a caller that joins the shards of each tenant itself.
+///
+/// # Errors
+/// As [`load_tenants`].
+pub fn load_shards_in<E: From<FileError>>(
+    flash_dir: &Path,
+    ram: Option<u64>,
+    path: &Path,
+    input: impl Read,
+    is_wanted: impl FnMut(Option<&str>) -> bool,
+    mut take: impl FnMut(Option<&TenantRecord>, LoadedShards<'_>) -> Result<(), E>,
+) -> Result<Facts, E> {
     read_tenants(
         path,
         input,
         is_wanted,
         |reader| Ok(load_shard(flash_dir, ram, path, reader)?),
-        |tenant, head, shards| take(tenant.as_ref(), &head, join(path, &head, shards)?),
-    )
-}
-
-/// The state of a tenant in a backup, in the two forms of [`load`] and [`load_for_changes`].
-pub struct LoadedTenant {
-    /// For a restore of the backup alone.
-    pub alone: View,
-    /// For a restore that goes on with the change log.
-    pub for_changes: View,
-}
-
-/// Like [`load_tenants_in`], for all tenants but `default`.
-///
-/// # Errors
-/// As [`load_tenants`].
-pub fn load_other_tenants<E: From<FileError>>(
-    flash_dir: &Path,
-    path: &Path,
-    mut take: impl FnMut(Option<&TenantRecord>, &Head, LoadedTenant) -> Result<(), E>,
-) -> Result<Facts, E> {
-    read_tenants(
-        path,
-        open(path)?,
-        |name| name != Some(DEFAULT_TENANT),
-        |reader| Ok(load_shard(flash_dir, None, path, reader)?),
-        |tenant, head, shards| {
-            let for_changes = join(path, &head, shards.iter().cloned().map(View::without_calls).collect())?;
-            take(tenant.as_ref(), &head, LoadedTenant { alone: join(path, &head, shards)?, for_changes })
-        },
+        |tenant, head, views| take(tenant.as_ref(), LoadedShards { path, head: &head, views }),
     )
 }
 
