@@ -168,6 +168,7 @@ impl Settings {
         let mut loader = Loader::new(None);
         loader.add_file(path, text)?;
         loader.resolve_paths();
+        loader.derive_tls_sentinel();
         Ok(loader.settings)
     }
 }
@@ -256,6 +257,15 @@ impl Loader {
         }
     }
 
+    /// Unless `tls-sentinel` is given, the Sentinel port requires TLS if all other ports for clients do.
+    fn derive_tls_sentinel(&self) {
+        let index = Id::TlsSentinel as usize;
+        let serves_only_tls = self.settings.port() == 0 && self.settings.tls_port() != 0;
+        if serves_only_tls && !self.settings.is_given(index) {
+            self.settings.store_initial(index, Value { number: 1, text: "yes".to_owned() });
+        }
+    }
+
     /// Reads a secret from its file, unless a flag overrides that. `was_in_file`: whether the configuration file sets
     /// it.
     fn settle_secret(&mut self, secret: Id, file: Id, was_in_file: bool) {
@@ -298,6 +308,7 @@ impl Loader {
             self.set_text(Id::Dir, &home.join(rest).display().to_string());
         }
         self.resolve_paths();
+        self.derive_tls_sentinel();
         for (secret, file) in SECRET_FILES {
             self.settle_secret(secret, file, in_file.contains(&(secret, file)));
         }

@@ -126,7 +126,9 @@ fn no_line_of_a_redis_conf_risks_acknowledged_writes() {
 fn the_sentinel_port_requires_tls_if_all_other_client_ports_do() {
     let tls = "tls-port 7002\ntls-cert-file a\ntls-key-file b\ntls-ca-cert-file c\nsentinel-port 26379\n";
     for (lines, requires_tls) in [("port 0", true), ("port 7001", false), ("port 0\ntls-sentinel no", false)] {
-        assert_eq!(load("redis.conf", &format!("{tls}{lines}")).unwrap().tls_sentinel(), requires_tls, "{lines}");
+        let settings = load("redis.conf", &format!("{tls}{lines}")).unwrap();
+        assert_eq!(settings.tls_sentinel(), requires_tls, "{lines}");
+        assert_eq!(settings.get("tls-sentinel").unwrap() == "yes", requires_tls, "{lines}");
     }
 }
 

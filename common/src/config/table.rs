@@ -155,7 +155,7 @@ settings! {
         "Password of the Sentinel port, which also accepts users that may run SENTINEL";
     SentinelRequirepassFile "sentinel-requirepass-file", Kind::Text, "", PINNED | PATH,
         "File with the value of sentinel-requirepass, which it overrides";
-    TlsSentinel "tls-sentinel", Kind::Bool, "no", PINNED, "Whether the Sentinel port requires TLS, as tls-port does; with 'port 0', it does unless you set this";
+    TlsSentinel "tls-sentinel", Kind::Bool, "no", PINNED, "Whether the Sentinel port requires TLS, as tls-port does; with 'port 0', the default is yes";
     ClusterEnabled "cluster-enabled", Kind::Bool, "no", NONE,
         "Whether CLUSTER commands work, so that Cluster clients can connect; always so with follower-mode redirect";
     AnnounceMoving "announce-moving", Kind::Bool, "no", NONE,

@@ -278,10 +278,9 @@ impl Settings {
         self.text(Id::SentinelMasterName)
     }
 
-    /// `tls-sentinel`. Unless it is given, the Sentinel port requires TLS if the port for data does.
+    /// `tls-sentinel`.
     pub fn tls_sentinel(&self) -> bool {
-        let has_only_tls = self.port() == 0 && self.tls_port() != 0;
-        if self.is_given(Id::TlsSentinel as usize) { self.yes(Id::TlsSentinel) } else { has_only_tls }
+        self.yes(Id::TlsSentinel)
     }
 
     /// Whether CLUSTER commands work: `cluster-enabled`, or `follower-mode redirect`.
