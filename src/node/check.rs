@@ -19,7 +19,6 @@ use quorate_shard::{objects, packing};
 use quorate_storage::disk::OsDisk;
 
 use super::Start;
-use super::identity::founding::check_no_redis_data;
 use super::identity::{self, first_start};
 
 /// A smaller `maxmemory` has probably lost its unit.
@@ -47,7 +46,7 @@ fn check_identity(settings: &Settings, start: &Start) -> anyhow::Result<()> {
         Some(_) => Ok(()),
         // `missing_origin` reports this case.
         None if *start == Start::Resume => Ok(()),
-        None => first_start::check(settings, start).and_then(|()| check_no_redis_data(&OsDisk, settings, start)),
+        None => first_start::check(&OsDisk, settings, start),
     }
 }
 
@@ -58,7 +57,7 @@ pub fn missing_origin(settings: &Settings, start: &Start) -> Option<String> {
     if !resumes_empty_dir {
         return None;
     }
-    first_start::check(settings, start).err().map(|error| error.to_string())
+    first_start::check(&OsDisk, settings, start).err().map(|error| error.to_string())
 }
 
 /// A warning if the configured user `default` does not have `requirepass` as its password.

@@ -8,7 +8,7 @@
 //! its group a second time, and never continues under an id whose log is lost.
 
 pub(super) mod first_start;
-pub(super) mod founding;
+mod founding;
 pub(super) mod log_owner;
 
 use anyhow::{Context, bail};

@@ -11,6 +11,7 @@ use quorate_cluster::waiting::Waiting;
 use quorate_common::config::Settings;
 use quorate_common::env::Env;
 use quorate_raft::Member;
+use quorate_storage::disk::Disk;
 use quorate_storage::identity::DataDir;
 use uuid::Uuid;
 
@@ -41,27 +42,19 @@ pub(in crate::node) async fn find_or_create(
     }
 
     log_owner::check_has_no_log(dir)?;
-    check(settings, start)?;
-    check_no_redis_data(&**dir.disk(), settings, start)?;
+    check(&**dir.disk(), settings, start)?;
 
-    let env = environment.env();
     let access = join::Access::new(settings, environment.tls());
     let request = request_to_join(settings, addresses, environment);
     let identity = match start {
         // `check` has rejected `Resume`.
-        Start::Bootstrap | Start::Resume => {
-            wait_if_members_call(settings, environment, waiting).await?;
-            of_founder(&*env)
-        }
+        Start::Bootstrap | Start::Resume => become_founder(settings, environment, waiting).await?,
         Start::Join(urls) | Start::Rebuild(urls) => {
             waiting.set_joining(true);
             of_added_member(&join::join_as(urls, &access, &request, None).await?, &request)?
         }
         Start::Form { .. } => match forming::form(waiting, &access, &request.base).await? {
-            Formed::Founder => {
-                wait_if_members_call(settings, environment, waiting).await?;
-                of_founder(&*env)
-            }
+            Formed::Founder => become_founder(settings, environment, waiting).await?,
             Formed::Member(added) => of_added_member(&added, &request)?,
         },
     };
@@ -70,26 +63,30 @@ pub(in crate::node) async fn find_or_create(
     Ok(identity)
 }
 
+/// Returns the identity of a new cluster's first member.
+///
 /// Never returns if a cluster takes this process for one of its members, which has then lost its disk. The calls may
 /// end while that cluster lives on, for example because the operator has removed the member.
-async fn wait_if_members_call(
+async fn become_founder(
     settings: &Settings,
     environment: &dyn MemberEnvironment,
     waiting: &Waiting,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<MemberIdentity> {
     if is_called_by_members(settings, environment.quiet_before_founding()).await? {
         waiting.explain(
             "members of a running cluster call its peer port, so it creates no second cluster. To return to that one, \
              remove the former member with 'quorate member remove', and start with --join http://HOST:ADMIN-PORT of \
              a running member. To create a new cluster, stop those members, and start this one again",
         );
-        std::future::pending::<()>().await;
+        return std::future::pending().await;
     }
-    Ok(())
+    Ok(of_founder(&*environment.env()))
 }
 
 /// Checks that a process with an empty directory can become a member.
-pub(in crate::node) fn check(settings: &Settings, start: &Start) -> anyhow::Result<()> {
+pub(in crate::node) fn check(disk: &dyn Disk, settings: &Settings, start: &Start) -> anyhow::Result<()> {
+    check_no_redis_data(disk, settings, start)?;
+
     let dir = settings.dir();
     match (start, settings.expected_group()) {
         (Start::Form { members: urls, .. } | Start::Join(urls) | Start::Rebuild(urls), _) => {

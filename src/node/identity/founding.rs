@@ -16,7 +16,7 @@ use crate::node::Start;
 const GREETING_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Fails if this process may become a member of a new cluster, and its directory has the data of a Redis.
-pub(in crate::node) fn check_no_redis_data(disk: &dyn Disk, settings: &Settings, start: &Start) -> anyhow::Result<()> {
+pub(super) fn check_no_redis_data(disk: &dyn Disk, settings: &Settings, start: &Start) -> anyhow::Result<()> {
     let may_be_new = matches!(start, Start::Bootstrap | Start::Form { .. }) && settings.expected_group().is_none();
     let Some(path) = redis_data_in(disk, &settings.dir()).filter(|_| may_be_new) else { return Ok(()) };
     bail!(
