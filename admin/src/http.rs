@@ -8,6 +8,7 @@ mod access;
 mod connection;
 mod dashboard;
 mod data;
+mod guard;
 mod site_health;
 mod tenants;
 
@@ -19,9 +20,9 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::rejection::BytesRejection;
-use axum::extract::{DefaultBodyLimit, Extension, Path, RawQuery, Request as HttpRequest, State};
+use axum::extract::{DefaultBodyLimit, Extension, Path, RawQuery};
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware::{self, Next};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, delete, get, patch, post};
 use quorate_common::acl::Attempts;
@@ -36,10 +37,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use self::access::{
-    check_origin, check_token, check_view, direct_host, foreign_origin, foreign_user, too_many_attempts,
-};
+use self::access::check_token;
 use self::connection::Connection;
+use self::guard::guard;
 use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
 use crate::service::AdminService;
@@ -334,10 +334,6 @@ struct App {
 }
 
 impl App {
-    fn has_passwords(&self) -> bool {
-        self.service.cluster().is_ok_and(|cluster| cluster.member.has_passwords())
-    }
-
     /// Whether a request has the `viewer-token`.
     fn is_viewer(&self, headers: &HeaderMap) -> bool {
         let token = self.service.backend().local().process().and_then(|process| process.settings.viewer_token());
@@ -422,58 +418,6 @@ pub async fn serve(
     drop(listener);
     let ended = async { while open.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(Duration::from_secs(1), ended).await;
-}
-
-/// The ends of the paths whose duration depends on the amount of data, and the factor for their timeout.
-const LONG: [&str; 5] = ["/check", "/snapshot", "/link/verify", "/link/promote", "/restore"];
-const LONGER: u32 = 16;
-
-async fn guard(
-    State(app): State<App>,
-    Extension(connection): Extension<Arc<Connection>>,
-    request: HttpRequest,
-    next: Next,
-) -> Response {
-    let path = request.uri().path();
-    // New colocation rules move keys.
-    let is_long = LONG.iter().any(|end| path.ends_with(end)) || request.method() == "PATCH";
-    let factor = if is_long { LONGER } else { 1 };
-    if dashboard::has(path) {
-        if app.config.token.is_none() && direct_host(request.headers()).is_none() {
-            return refuse(foreign_origin());
-        }
-    } else if path != "/livez" && path != "/readyz" && !site_health::has(path) {
-        let is_scrape = request.method() == "GET" && path.ends_with("/metrics");
-        let allowed = match &app.config.token {
-            Some(token) => {
-                let given = request.headers().get(header::AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
-                let attempt = app.attempts.begin(connection.address.ip(), given).await;
-                attempt.map_err(|_| too_many_attempts()).and_then(|attempt| {
-                    if app.is_viewer(request.headers()) {
-                        attempt.succeeded();
-                        return check_view(request.method(), path);
-                    }
-                    let checked = check_token(request.headers(), token);
-                    if checked.is_ok() {
-                        attempt.succeeded()
-                    } else {
-                        attempt.failed()
-                    }
-                    checked
-                })
-            }
-            None if !is_scrape && app.has_passwords() && !connection.is_of_own_user() => Err(foreign_user()),
-            None => check_origin(request.headers()),
-        };
-        if let Err(error) = allowed.and_then(|()| connection.authorize(&app.authorized)) {
-            return refuse(error);
-        }
-    }
-    let timeout = app.config.request_timeout * factor;
-    match tokio::time::timeout(timeout, next.run(request)).await {
-        Ok(response) => response,
-        Err(_) => refuse(ApiError::unknown_outcome("the request timed out")),
-    }
 }
 
 async fn ask(Extension(app): Extension<App>, request: Request) -> Response {
