@@ -14,6 +14,9 @@ const FIRST_PORT: u16 = 20_000;
 /// Ports per block.
 pub const PORTS_PER_BLOCK: u16 = 40;
 const BLOCKS: u16 = 300;
+/// The first port of each recording in `tests/releases`. A member that starts from a recording calls its
+/// former peers there, so a new member on such a port would take itself for one of them, and create no cluster.
+const RECORDED_BLOCKS: [u16; 7] = [23_360, 27_360, 21_080, 21_600, 23_040, 27_720, 25_680];
 
 /// `quorate dev` counts up from one port, with the others at fixed distances. These ranges are separate from all
 /// blocks.
@@ -88,7 +91,7 @@ impl PortBlock {
                 continue;
             }
             let ports = ports(block);
-            if ports.iter().copied().all(is_free) {
+            if !RECORDED_BLOCKS.contains(&ports[0]) && ports.iter().copied().all(is_free) {
                 return PortBlock { first: ports[0], used: 0, _lock: lock };
             }
         }
