@@ -161,7 +161,8 @@ impl Integrity {
     }
 
     /// Returns whether the replica has applied the beginning of a dispute, and not its end. Clients must then get
-    /// nothing from its keys. Ask after a read, because the read may wait for that entry.
+    /// nothing from its keys. Ask after a read, because the read may wait for that entry. Ask before
+    /// [`Integrity::holds`], because the loser is marked as damaged before the dispute ends.
     #[inline]
     pub fn is_disputed(&self) -> bool {
         #[cfg(madsim)]

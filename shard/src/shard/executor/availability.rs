@@ -4,9 +4,9 @@
 use std::sync::atomic::Ordering;
 
 use quorate_keyspace::level::KEPT_OUTCOMES;
-use quorate_raft::{GroupId, MemberId};
+use quorate_raft::{GroupId, MemberId, Trust};
 
-use super::{ExecError, Executor, Refusal};
+use super::{Attempt, ExecError, Executor, Refusal};
 
 impl Executor {
     /// The leader, if it is another member. `None` if this member leads, or knows no leader. In both cases a request
@@ -98,6 +98,17 @@ impl Executor {
     pub fn check_undisputed(&self) -> Result<(), ExecError> {
         let is_disputed = self.engine.integrity().is_disputed();
         if is_disputed { Err(ExecError::NotDone(Refusal::Disputed(self.group.id()))) } else { Ok(()) }
+    }
+
+    /// Lets an attempt count only if the replica has been intact since `trust`, and is not disputed.
+    #[inline]
+    pub(super) fn if_intact<T>(&self, trust: Trust, attempt: Attempt<T>) -> Attempt<T> {
+        // The dispute comes first, because its loser is marked as damaged before the dispute ends.
+        let undisputed = self.check_undisputed();
+        match attempt {
+            Attempt::Done(result) if self.engine.integrity().holds(trust) => Attempt::Done(undisputed.and(result)),
+            _ => Attempt::Again,
+        }
     }
 
     /// Fails if this member was removed, or can reach neither a majority nor a leader.

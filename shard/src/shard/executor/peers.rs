@@ -149,11 +149,12 @@ impl Executor {
         } else {
             self.answer(from, request, &*runner).await
         };
+        let undisputed = self.check_undisputed();
         if reads_state && !self.engine.integrity().holds(trust) {
             return Response::NotLeader;
         }
         if let Response::Done { replies, .. } = &mut response {
-            if reads_keys && let Err(disputed) = self.check_undisputed() {
+            if reads_keys && let Err(disputed) = undisputed {
                 return Response::Refused(disputed.to_string());
             }
             self.metrics.local.charge_pieces(replies);

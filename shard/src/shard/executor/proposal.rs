@@ -116,9 +116,7 @@ impl Executor {
         self.follow_connections();
         let was_disputed = self.engine.integrity().is_disputed();
         if was_disputed && exposes_keys(&unit.first) {
-            // Another leader may have ended the dispute.
-            let refusal = ExecError::NotDone(Refusal::Disputed(self.group.id()));
-            return if self.group.is_leader() { Attempt::Done(Err(refusal)) } else { Attempt::Again };
+            return Box::pin(self.refuse_in_dispute(deadline)).await;
         }
 
         let attempt = if self.group.lacks_room_for(unit.size()) {
@@ -136,6 +134,17 @@ impl Executor {
             return Attempt::Done(Err(ExecError::disputed_reply()));
         }
         attempt
+    }
+
+    /// Refuses a unit, unless the dispute has ended in an entry that this member had not applied yet.
+    async fn refuse_in_dispute(&self, deadline: Instant) -> Attempt<Bytes> {
+        if let Some(failure) = self.barrier(deadline).await {
+            return failure;
+        }
+        match self.check_undisputed() {
+            Ok(()) => Attempt::Again,
+            Err(disputed) => Attempt::Done(Err(disputed)),
+        }
     }
 
     /// Waits for room for a unit's copies in the log and in the data. The reservation of a session does not suffice: it

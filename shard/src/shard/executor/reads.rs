@@ -186,17 +186,18 @@ impl Executor {
             let attempt = match leader {
                 Some(leader) => self.read_as_follower(leader, &mut reads).await?,
                 None => {
-                    // `trust` records the replica's integrity, so that `holds` can tell whether it has changed.
+                    // Other reads first confirm that this replica is recent, because the dispute may have ended.
+                    if reads.mode == ReadMode::Local {
+                        self.check_undisputed()?;
+                    }
+
                     let trust = self.engine.integrity().trust();
                     let attempt = self.read_here(&mut reads).await;
-                    if self.engine.integrity().holds(trust) {
-                        self.check_undisputed().inspect_err(|_| reads.out.truncate(mark))?;
-                        attempt
-                    } else {
-                        // The replica was damaged at some time during the attempt, so the replies may be wrong.
+                    let attempt = self.if_intact(trust, attempt);
+                    if !matches!(attempt, Attempt::Done(Ok(_))) {
                         reads.out.truncate(mark);
-                        Attempt::Again
                     }
+                    attempt
                 }
             };
 

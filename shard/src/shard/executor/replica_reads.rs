@@ -187,7 +187,7 @@ impl Executor {
         let answered = self.run_reads(reads, &mut moment);
 
         let integrity = self.engine.integrity();
-        let is_valid = answered > 0 && is_current(&moment) && !integrity.is_damaged() && !integrity.is_disputed();
+        let is_valid = answered > 0 && is_current(&moment) && !integrity.is_disputed() && !integrity.is_damaged();
         if is_valid {
             self.count(&moment);
             return Quick::Answered(answered);

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use quorate_common::config::ReadMode;
 use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::{CmdError, View, level};
-use quorate_raft::{MemberId, Trust};
+use quorate_raft::MemberId;
 use quorate_search::{Answer, Budget, Limits, Request};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -87,17 +87,7 @@ impl Searcher<'_> {
     /// Makes an attempt that counts only if the replica is intact throughout, and not disputed.
     async fn while_intact<T>(self, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
         let trust = self.executor.engine.integrity().trust();
-        self.if_intact(trust, attempt.await)
-    }
-
-    /// Lets an attempt count only if the replica has been intact since `trust`, and is not disputed.
-    pub(super) fn if_intact<T>(self, trust: Trust, attempt: Attempt<T>) -> Attempt<T> {
-        match attempt {
-            Attempt::Done(result) if self.executor.engine.integrity().holds(trust) => {
-                Attempt::Done(self.executor.check_undisputed().and(result))
-            }
-            _ => Attempt::Again,
-        }
+        self.executor.if_intact(trust, attempt.await)
     }
 
     /// Makes one attempt while this member leads, or knows no leader.

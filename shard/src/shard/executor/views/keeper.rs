@@ -118,10 +118,11 @@ impl Executor {
             Ok(taken) => taken,
             Err(failure) => return failure,
         };
+        let undisputed = self.check_undisputed();
         if !searcher.has_own_state() || !self.engine.integrity().holds(trust) {
             return Attempt::Again;
         }
-        if let Err(error) = check_buckets(&view).and(self.check_undisputed()) {
+        if let Err(error) = check_buckets(&view).and(undisputed) {
             return Attempt::Done(Err(error));
         }
 
@@ -247,7 +248,7 @@ impl Executor {
         }
 
         self.count(&moment);
-        Searcher::of(self).if_intact(kept.trust, Attempt::Done(Ok(replies)))
+        self.if_intact(kept.trust, Attempt::Done(Ok(replies)))
     }
 
     /// Runs reads on this thread. `None` if they exceed the budget of quick reads, or need keys on flash.
@@ -294,6 +295,6 @@ impl Executor {
         let trust = kept.trust;
         let lag_ms = kept.lag_ms;
         drop(kept);
-        searcher.if_intact(trust, searcher.search_loan(query, loan, view, lag_ms).await)
+        self.if_intact(trust, searcher.search_loan(query, loan, view, lag_ms).await)
     }
 }
