@@ -239,8 +239,9 @@ impl View {
                 Some(ValueRef::Stream(stream)) => cells_of_moves(stream, &cells, incoming),
                 _ => 0,
             };
+            let has_paths = cells.positions(Kind::Json).len() > 1;
             // A merge reads and writes each cell. If the visible type changes, that includes all cells of both types.
-            2 * CELL_STEPS * (incoming.len() + moved + if is_mixed { data } else { 0 }) as u64
+            2 * CELL_STEPS * (incoming.len() + moved + if is_mixed || has_paths { data } else { 0 }) as u64
                 + if is_mixed || is_copied { self.steps_of_value(*db, key) } else { 0 }
         };
         Some(keys.iter().map(steps_of_key).sum::<u64>() + page.len() as u64 / 64)

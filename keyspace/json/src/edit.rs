@@ -57,6 +57,11 @@ fn check_depth(around: u8, value: &Canonical) -> Result<()> {
 }
 
 impl Canonical {
+    /// The levels of arrays and objects in it.
+    pub fn depth(&self) -> usize {
+        self.depth
+    }
+
     /// Several elements, to insert them together.
     pub fn joined(values: &[Self]) -> Self {
         let text = Vec::from_iter(values.iter().map(|value| &value.text[..])).join(&b',');

@@ -1,7 +1,7 @@
 //! Errors, and the limit that all modules check.
 
 /// A document has at most this many levels of arrays and objects.
-pub(crate) const MAX_DEPTH: usize = 127;
+pub const MAX_DEPTH: usize = 127;
 
 /// The text of an error reply.
 #[derive(Clone, Debug, PartialEq, Eq)]

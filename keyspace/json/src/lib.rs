@@ -13,8 +13,10 @@
 //! | `pattern` | compiles and runs regular expressions |
 //! | `rules` | the prices and limits of each feature level |
 //! | `edit` | computes the edits of changes |
+//! | `changes` | finds the values that edits change |
 
 mod cbor;
+mod changes;
 mod document;
 mod edit;
 mod error;
@@ -27,9 +29,10 @@ mod select;
 mod text;
 
 pub use cbor::from_cbor;
+pub use changes::{Change, ChildChange, PATH_BYTES};
 pub use document::{Document, Kind, Layout, Node};
 pub use edit::{Edit, splice};
-pub use error::Error;
+pub use error::{Error, MAX_DEPTH};
 pub use number::{Number, Precision};
 pub use parse::{Canonical, parse, quote, unquote};
 pub use path::Path;

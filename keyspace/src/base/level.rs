@@ -313,3 +313,16 @@ pub(crate) const GUARDED_INDEXES: Level = 9;
 
 /// From this level on, a site that knows that it was rolled back rejects writes.
 pub(crate) const READ_ONLY_ROLLBACKS: Level = 9;
+
+/// From this level on, the user `default` can have the cluster's `requirepass`.
+pub const SHARED_PASSWORD: Level = 9;
+
+/// From this level on, a site merges pages of version 5, and with them [JSON documents by
+/// path](crate::types::cells::document).
+pub(crate) const DOCUMENT_PATHS: Level = 9;
+
+/// From this level on, the change log names each user that is changed or removed.
+pub(crate) const NOTED_USERS: Level = 9;
+
+/// From this level on, a tenant that follows a source can get the rules of event streams.
+pub(crate) const RULES_ON_COPIES: Level = 9;

@@ -4,7 +4,10 @@ use super::WriteCx;
 use crate::base::error::CmdError;
 use crate::base::level;
 use crate::item::Item;
+use crate::state::sites::shadows::cells_of;
 use crate::state::sites::touches::{Touch, Touched};
+use crate::types::cells::document::is_whole_document;
+use crate::types::cells::{Cell, Kind};
 
 /// The error for a write that would exceed [`ELEMENT_BYTES`](crate::state::sites::shadow::ELEMENT_BYTES).
 pub(crate) const TOO_LARGE_FOR_SITES: CmdError = CmdError::fixed(
@@ -46,6 +49,14 @@ impl WriteCx<'_> {
     #[inline]
     pub(crate) fn site_among_others(&self) -> Option<u16> {
         self.state.sites.as_ref().filter(|sites| sites.list().len() > 1).map(|sites| sites.own())
+    }
+
+    /// The cell of a document's root, if the command's edits become changes by path. That needs all peers to merge
+    /// them, or a document that has paths already.
+    pub(crate) fn root_for_paths(&self, key: &[u8]) -> Option<Cell> {
+        let sites = self.state.sites.as_ref().filter(|_| self.has_sites())?;
+        let root = cells_of(self.state.shadow(self.db, self.place(key))).find_live(Kind::Json, &[])?.cell();
+        (sites.merge_paths() || !is_whole_document(&[], &root.shares)).then_some(root)
     }
 
     /// Reports the parts of a key that the command writes, even if they keep their values. Call it directly before or

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use triomphe::Arc;
 
 use super::bookmarks::{CellPlace, Chain, Starts};
-use super::page::{PAGE_BYTES, PARTIAL, Version, checksum_of};
+use super::page::{JSON, JSON_PATH, PAGE_BYTES, PARTIAL, Version, checksum_of};
 use crate::base::{mutant, wire};
 use crate::item::Item;
 use crate::sequence::Page as _;
@@ -16,6 +16,7 @@ use crate::state::sites::held::PartId;
 use crate::state::sites::shadow::complete_cell;
 use crate::state::sites::shadows::cells_of;
 use crate::trie::Keyed;
+use crate::types::cells::document::is_whole_document;
 use crate::types::cells::{Cell, CellPage, Cells, Deletion, Kind, Record, Share, put_shares};
 
 /// A field with a longer name travels without its TTL, or its page could exceed a unit.
@@ -192,14 +193,14 @@ impl Changes {
     fn add_cell(&mut self, kind: Kind, mark: u8, place: CellPlace) {
         let (cell, _) = complete_cell(&self.cells, self.visible.as_ref(), kind, &place.name);
         let cell = in_version(self.version, kind, cell);
+        let code = match kind {
+            Kind::Json if is_whole_document(&place.name, &cell.shares) => JSON,
+            Kind::Json => JSON_PATH,
+            kind => kind as u8,
+        };
         let encode = |mark: u8, shares: &[Share]| {
             let mut bytes = Vec::new();
-            put_cell(
-                mark | if kind == Kind::Json { super::page::JSON } else { kind as u8 },
-                &place.name,
-                shares,
-                &mut bytes,
-            );
+            put_cell(mark | code, &place.name, shares, &mut bytes);
             bytes
         };
 
@@ -220,13 +221,15 @@ fn is_huge_removal(cells: &Cells) -> bool {
 }
 
 /// Whether the removal of a huge key is the only change that a peer lacks, which has those up to `since`. One change
-/// has no order to keep, so the peer can merge it in short steps. Each page has the key's TTL anyway.
+/// has no order to keep, so the peer can merge it in short steps. Each page has the key's TTL anyway. Only the cells of
+/// a document depend on each other.
 fn is_only_removal(cells: &Cells, since: u64, peer: u16) -> bool {
     let is_known = |record: Record<'_>| {
         record.is_deletion() || record.kind() == Kind::Expiry || record.changed() <= since || record.source() == peer
     };
     let has_no_other_change = || cells.records().changed_pages(since).iter().all(|page| page.iter().all(is_known));
-    is_huge_removal(cells) && has_no_other_change()
+    let has_document = || cells.records().iter().any(|record| !record.is_deletion() && record.kind() == Kind::Json);
+    is_huge_removal(cells) && has_no_other_change() && !has_document()
 }
 
 /// What a page of this version can hold of a cell.

@@ -9,7 +9,7 @@ use crate::state::sites::shadow::{element, kind_of};
 use crate::state::sites::shadows::cells_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::cells::{Cells, Content, Kind, score_of};
+use crate::types::cells::{Cells, Kind, document, score_of};
 use crate::types::stream::Stream;
 use crate::types::stream::sites::Part;
 use crate::types::value::Variant;
@@ -111,6 +111,7 @@ pub(super) fn check_cells(item: Option<&Item>, cells: &Cells, positions: Range<u
             return Err("its expiry differs".into());
         }
         let elements = match Stream::from_ref(item.value()) {
+            None if kind == Kind::Json => return check_document(item, cells, &positions),
             None if kind.is_whole() => 1,
             Some(stream) if stream.head().last_id != cells.last_id() => {
                 return Err("its last id differs".into());
@@ -124,7 +125,7 @@ pub(super) fn check_cells(item: Option<&Item>, cells: &Cells, positions: Range<u
     }
     for (index, record) in positions.clone().zip(cells.records().range(positions)) {
         let (cell, name) = (record.cell(), &record.name[..]);
-        let is_omitted = cell.shares.iter().any(|share| share.content == Content::Visible);
+        let is_omitted = cell.omits();
         let is_visible = record.is_live() && Some(record.kind()) == kind;
         if is_omitted && (!is_visible || cell.writes().count() > 1) {
             return Err("a cell omits bytes that are not visible".into());
@@ -138,4 +139,19 @@ pub(super) fn check_cells(item: Option<&Item>, cells: &Cells, positions: Range<u
         }
     }
     Ok(())
+}
+
+/// Checks a whole document, if the positions begin with its first cell.
+fn check_document(item: &Item, cells: &Cells, positions: &Range<usize>) -> Result<(), String> {
+    if positions.start > 0 {
+        return Ok(());
+    }
+
+    let nodes = cells.nodes();
+    let is_right = if nodes.values().any(|cell| cell.omits()) {
+        nodes.iter().all(|(name, cell)| name.is_empty() && cell.writes().count() == 1 && !cell.has_increments())
+    } else {
+        element(item.value(), &[], 0).is_some_and(|(text, _)| *text == document::render(&nodes))
+    };
+    if is_right { Ok(()) } else { Err("its document differs".into()) }
 }

@@ -90,7 +90,7 @@ impl View {
         let others = || sites.list().iter().filter(|other| !other.is_removed && other.id != site.id);
         let why = if self.shadow_state.unrecorded.is_some() {
             return Err(RECORDING);
-        } else if sites.is_rolled_back(sites.own()) && self.level >= level::READ_ONLY_ROLLBACKS {
+        } else if sites.rejects_for_rollback(self.level) {
             "this site was rolled back. Join through another site".to_owned()
         } else if sites.refusal(self.level).is_some() {
             "this site is leaving or was removed. Join through another site".to_owned()

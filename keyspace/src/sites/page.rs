@@ -15,7 +15,7 @@ use crate::base::wire::{self, Reader};
 use crate::state::sites::held::PartId;
 use crate::state::sites::peers::{BUCKETS, Sites, indexes, put_runs, read_runs};
 use crate::state::view::View;
-use crate::types::cells::{Content, Kind, position, read_shares};
+use crate::types::cells::{Content, Kind, document, position, read_shares};
 
 /// The format of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,12 +27,15 @@ pub(crate) enum Version {
     Three,
     /// The receiver [holds back](crate::state::sites::held) the pages of a key until it has all of them.
     Four,
+    /// The same, from a site that merges [documents by path](crate::types::cells::document).
+    Five,
 }
 
 impl Version {
     /// The newest one at a feature level.
     pub(crate) fn at(level: Level) -> Self {
         match level {
+            level::DOCUMENT_PATHS.. => Self::Five,
             level::WHOLE_KEYS.. => Self::Four,
             level::LATE_WRITES.. => Self::Three,
             level::SITES_V2.. => Self::Two,
@@ -46,7 +49,8 @@ impl Version {
             0 | 1 => Self::One,
             2 => Self::Two,
             3 => Self::Three,
-            _ => Self::Four,
+            4 => Self::Four,
+            _ => Self::Five,
         }
     }
 
@@ -56,6 +60,7 @@ impl Version {
             2 => Ok(Self::Two),
             3 => Ok(Self::Three),
             4 => Ok(Self::Four),
+            5 => Ok(Self::Five),
             _ => Err(reader.corrupt("unknown version")),
         }
     }
@@ -67,6 +72,8 @@ pub const PAGE_BYTES: usize = 4 << 20;
 pub(super) const END: u8 = 0;
 /// Stands for [`Kind::Json`], whose own code would end the key. Pages of version 1 cannot have it.
 pub(super) const JSON: u8 = 9;
+/// Stands for a cell of [`Kind::Json`] that is no whole document. So a site that cannot merge it asks for an upgrade.
+pub(super) const JSON_PATH: u8 = 10;
 /// Added to the kind of a field's cell, or of its TTL, that travels without the other or without some of its shares.
 pub(super) const PARTIAL: u8 = 0x80;
 
@@ -194,6 +201,8 @@ pub(crate) struct PageKey<'a> {
     pub(crate) data_ends_ms: Option<u64>,
     /// The names of the cells that are marked as [`PARTIAL`].
     pub(crate) partial: BTreeSet<&'a [u8]>,
+    /// Whether a cell has the code [`JSON_PATH`].
+    has_paths: bool,
 }
 
 impl PageKey<'_> {
@@ -289,7 +298,8 @@ impl View {
         let head = read_head(&mut reader, version).map_err(damaged)?;
         let (size, mut keys) = (reader.left(), Vec::new());
         while reader.left() > 0 {
-            keys.push(read_key(&mut reader, version).map_err(damaged)?.ok_or(NEWER)?);
+            let key = read_key(&mut reader, version).map_err(damaged)?;
+            keys.push(key.filter(|key| !key.has_paths || self.level >= level::DOCUMENT_PATHS).ok_or(NEWER)?);
             if size > PAGE_BYTES && (keys.len() > 1 || keys[0].is_divisible(version)) {
                 return Err(OVERSIZED);
             }
@@ -300,7 +310,7 @@ impl View {
         }
         let mut latest_own = indexes(head.buckets).map(|bucket| head.rows[bucket][1]).max().unwrap_or(0);
         let mut authors = Vec::new();
-        for (nth, PageKey { db, key, cells, .. }) in keys.iter().enumerate() {
+        for (nth, PageKey { db, key, cells, has_paths, .. }) in keys.iter().enumerate() {
             // The page that ends a chain may have nothing to add.
             let lacks_cells = cells.is_empty() && (nth > 0 || head.follows.is_none());
             if *db >= self.databases() || head.buckets & bucket_of(self.slot_of(key)) == 0 || lacks_cells {
@@ -316,8 +326,13 @@ impl View {
                     let fits_version = version >= Version::Three || !share.has_times(*kind);
                     share.content != Content::Visible && sites.get(share.site).is_some() && is_early && fits_version
                 });
-                let has_room = *kind != Kind::List || position::has_room(name);
-                if shares.is_empty() || !is_possible || !has_room || !kind.allows(name, &shares) {
+                let can_merge = match kind {
+                    Kind::List => position::has_room(name),
+                    Kind::Json if *has_paths => document::name::has_room(name),
+                    Kind::Json => document::is_whole_document(name, &shares),
+                    _ => true,
+                };
+                if shares.is_empty() || !is_possible || !can_merge || !kind.allows(name, &shares) {
                     return Err(damaged(reader.corrupt("an invalid cell")));
                 }
                 let own = shares.iter().find(|share| share.site == sites.own());
@@ -371,7 +386,7 @@ fn read_head(reader: &mut Reader<'_>, version: Version) -> Result<Head, Corrupt>
 fn read_key<'a>(reader: &mut Reader<'a>, version: Version) -> Result<Option<PageKey<'a>>, Corrupt> {
     let (db, key, state) = (reader.u16()?, reader.bytes()?, if version >= Version::Two { reader.u64()? } else { 0 });
     let data_ends_ms = (state > 0).then(|| state.wrapping_sub(2));
-    let mut key = PageKey { db, key, cells: Vec::new(), data_ends_ms, partial: BTreeSet::new() };
+    let mut key = PageKey { db, key, cells: Vec::new(), data_ends_ms, partial: BTreeSet::new(), has_paths: false };
     loop {
         let code = reader.u8()?;
         // These cells are enough to reject an oversized page.
@@ -382,9 +397,11 @@ fn read_key<'a>(reader: &mut Reader<'a>, version: Version) -> Result<Option<Page
         let mark = if version >= Version::Two { code & PARTIAL } else { 0 };
         let kind = match code - mark {
             JSON if version >= Version::Two => Some(Kind::Json),
+            JSON_PATH if version >= Version::Four => Some(Kind::Json),
             code => Kind::of_code(code).filter(|_| code != END),
         };
         let Some(kind) = kind else { return Ok(None) };
+        key.has_paths |= code - mark == JSON_PATH;
         let name = reader.bytes()?;
         key.cells.push((kind, name, reader.bytes()?));
         key.partial.extend((mark != 0).then_some(name));

@@ -17,7 +17,7 @@ use crate::state::minimums::Minimums;
 use crate::state::shards::layout::{LAYOUT, Layout, RELEASED};
 use crate::state::shards::outbox::Outbox;
 use crate::state::shards::tallies::Tallies;
-use crate::state::sites::peers::{ShadowState, Sites};
+use crate::state::sites::peers::{ShadowState, Sites, put_ids, read_ids};
 use crate::state::view::View;
 
 const SITES: u8 = 0x7e;
@@ -27,6 +27,7 @@ const SITE_GAPS: u8 = 0x7a;
 const HELD_PARTS: u8 = 0x79;
 const EVENT_ITEMS: u8 = 0x77;
 const WATCH_MARKS: u8 = 0x76;
+const PEERS_WITH_PATHS: u8 = 0x75;
 
 /// The sections in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +40,7 @@ enum Section {
     WatchMarks,
     Sites,
     SiteGaps,
+    PeersWithPaths,
     HeldParts,
     OutgoingShadows,
     Layout,
@@ -52,6 +54,7 @@ impl Section {
             OUTBOX => (Self::Outbox, level::OUTBOXES),
             SITES => (Self::Sites, level::SITES),
             SITE_GAPS => (Self::SiteGaps, level::SITES_V2),
+            PEERS_WITH_PATHS => (Self::PeersWithPaths, level::DOCUMENT_PATHS),
             HELD_PARTS => (Self::HeldParts, level::WHOLE_KEYS),
             OUTGOING => (Self::OutgoingShadows, level::SITES),
             colocation::MARKER => (Self::Colocation, level::COLOCATION),
@@ -121,6 +124,10 @@ impl View {
                 sections.push(SITE_GAPS);
                 sites.put_gaps(&mut sections);
             }
+            if !sites.peers_with_paths.is_empty() {
+                sections.push(PEERS_WITH_PATHS);
+                put_ids(&sites.peers_with_paths, &mut sections);
+            }
         }
         if !self.held.items.is_empty() {
             sections.push(HELD_PARTS);
@@ -183,6 +190,11 @@ impl View {
                     reader.u8()?;
                     let sites = self.sites.as_mut().ok_or(reader.corrupt("the gaps of no site"))?;
                     Arc::make_mut(sites).read_gaps(reader)?;
+                }
+                Section::PeersWithPaths => {
+                    reader.u8()?;
+                    let sites = self.sites.as_mut().ok_or(reader.corrupt("the peers of no site"))?;
+                    Arc::make_mut(sites).peers_with_paths = read_ids(reader)?;
                 }
                 Section::HeldParts => {
                     reader.u8()?;

@@ -42,6 +42,8 @@ pub const STAYS: Duration = Duration::from_millis(2500);
 
 /// The oracle covers the keys that begin with this text.
 pub const PREFIX: &str = "s:";
+/// The keys of JSON documents begin with this text. The tests of `keyspace` compare documents with the oracle.
+pub const DOCUMENTS: &str = "json:";
 /// The number of increments of one counter. Each has a digit in base 4.
 const DIGITS: usize = 30;
 
@@ -59,9 +61,11 @@ pub enum Increment {
     Unknown,
 }
 
-/// The key and the amount of the nth increment.
+/// The key and the amount of the nth increment. Every third counter is a JSON document.
 pub fn digit_of(nth: usize) -> (String, i64) {
-    (format!("{PREFIX}sum:{}", nth / DIGITS), 1 << (2 * (nth % DIGITS)))
+    let counter = nth / DIGITS;
+    let prefix = if counter % 3 == 1 { DOCUMENTS } else { PREFIX };
+    (format!("{prefix}sum:{counter}"), 1 << (2 * (nth % DIGITS)))
 }
 
 fn bucket(key: impl AsRef<[u8]>) -> Buckets {
@@ -90,6 +94,11 @@ impl Shards {
         let stored = self.owner(key.as_bytes())?.contents(0, key.as_bytes());
         let sum = stored.and_then(|stored| str::from_utf8(&stored.elements.first()?.1).ok()?.parse::<i64>().ok());
         Some(sum.unwrap_or(0) / amount % 4)
+    }
+
+    /// Whether this site knows that all its peers merge documents by path.
+    pub fn merge_paths(&self) -> bool {
+        self.current().all(|shard| shard.sites().is_some_and(Sites::merge_paths))
     }
 
     /// The shards that must know the list of sites.

@@ -7,7 +7,7 @@ use quorate::resp::Reply;
 
 use crate::invariants::causal_order;
 use crate::invariants::site_commands::SCRIPT;
-use crate::invariants::sites::{Increment, PREFIX, digit_of};
+use crate::invariants::sites::{DOCUMENTS, Increment, PREFIX, digit_of};
 use crate::record::coverage;
 use crate::record::history::Outcome;
 use crate::workloads::caller::Caller;
@@ -46,6 +46,23 @@ const FIELD_TTLS: &[&str] = &[
     "PEXPIRE # 900",
     "DEL #",
 ];
+/// Commands for a JSON document, at several depths.
+const DOCUMENT: &[&str] = &[
+    r#"JSON.SET # . {"user":{"name":"$","logins":1},"log":[{"n":1},2]}"#,
+    r#"JSON.SET # . {"user":{"logins":2},"log":[]} NX"#,
+    r#"JSON.SET # .user.name "$""#,
+    r#"JSON.SET # .user {"logins":5}"#,
+    "JSON.SET # .user 7",
+    "JSON.NUMINCRBY # .user.logins 1",
+    "JSON.NUMINCRBY # .log[0].n 0.5",
+    r#"JSON.MERGE # . {"user":{"name":null,"city":"$"}}"#,
+    r#"JSON.ARRAPPEND # .log "$" {"n":0}"#,
+    r#"JSON.ARRINSERT # .log 0 {"n":3}"#,
+    "JSON.ARRPOP # .log 0",
+    "JSON.DEL # .user",
+    "PEXPIRE # 900",
+    "DEL #",
+];
 /// The clients move to new keys after this time, because the oracle's work is quadratic in the writes to an element.
 const SECONDS_PER_KEY: u64 = 3;
 
@@ -78,6 +95,7 @@ pub async fn work(mut client: Caller, sites: Vec<Arc<Run>>) {
                 use_two_keys(&mut client).await;
                 continue;
             }
+            6 if client.run.shards().merge_paths() => change_documents(&mut client),
             8 | 9 => {
                 use_queue(&mut client).await;
                 continue;
@@ -96,6 +114,14 @@ async fn advance_clock(client: &mut Caller) {
         let field = causal_order::field_of(site, client.chance.below(6));
         client.ask(&format!("HINCRBY {key} {field} 1")).await;
     }
+}
+
+/// A transaction on two documents, which are often in different shards.
+fn change_documents(client: &mut Caller) -> String {
+    let value = format!("v{}", client.chance.below(1 << 20));
+    let [first, second] = [1, 2]
+        .map(|number| client.chance.pick(DOCUMENT).replace('#', &format!("{DOCUMENTS}{number}")).replace('$', &value));
+    format!("MULTI; {first}; {second}; EXEC")
 }
 
 fn draw(client: &mut Caller) -> String {
@@ -153,11 +179,21 @@ async fn increment(client: &mut Caller, sites: &[Arc<Run>]) {
         history.increments.len() - 1
     };
     let (key, amount) = digit_of(nth);
-    let text = format!("INCRBY {key} {amount}");
-    let Some(reply) = client.ask(&text).await.and_then(|mut replies| replies.pop()) else { return };
+    let text = if !key.starts_with(DOCUMENTS) {
+        format!("INCRBY {key} {amount}")
+    } else if run.shards().merge_paths() {
+        format!("MULTI; JSON.SET {key} . 0 NX; JSON.NUMINCRBY {key} . {amount}; EXEC")
+    } else {
+        run.oracles.sites.lock().increments[nth] = Increment::Failed;
+        return;
+    };
+    // A transaction that is refused while it is queued has the reason in its first error.
+    let Some(replies) = client.ask(&text).await else { return };
+    let Some(reply) = replies.iter().find(|reply| reply.error().is_some()).or(replies.last()) else { return };
+    let reply = if let Reply::Array(results) = reply { results.last().unwrap_or(reply) } else { reply };
     let has_failed =
         |error: &[u8]| error.starts_with(b"READONLY") || matches!(of_error(error), Some(Outcome::Failed(_)));
-    let outcome = if matches!(reply, Reply::Int(_)) {
+    let outcome = if matches!(reply, Reply::Int(_) | Reply::Bulk(_)) {
         run.cover(coverage::SITE_INCREMENTS);
         let acknowledged = Increment::Acknowledged(site.filter(|_| site == run.site_id()));
         if client.chance.one_in(4) && confirm(client, nth, sites, &ids).await {
@@ -169,7 +205,7 @@ async fn increment(client: &mut Caller, sites: &[Arc<Run>]) {
         Increment::Failed
     } else {
         // This reports an error that no fault explains.
-        client.has_failed(&reply, &text);
+        client.has_failed(reply, &text);
         Increment::Unknown
     };
     run.oracles.sites.lock().increments[nth] = outcome;

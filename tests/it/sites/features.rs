@@ -129,7 +129,7 @@ fn a_write_survives_a_deadline_that_its_site_did_not_know() {
         eventually(conn, "TTL cart", "-1");
         eventually(conn, "LRANGE log 0 -1", "new");
         eventually(conn, "GET visits", "1");
-        eventually(conn, "JSON.GET doc", "[1,2]");
+        eventually(conn, "JSON.GET doc", "[2]");
         eventually(conn, "HGET user logins", "1");
         eventually(conn, "DBSIZE", "5");
     }

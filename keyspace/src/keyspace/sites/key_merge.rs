@@ -7,6 +7,7 @@ use crate::item::{Item, NEVER};
 use crate::sites::page::{Head, Version};
 use crate::sites::value_of;
 use crate::state::sites::shadow::{Difference, complete_cell, element};
+use crate::types::cells::document::prefer_expanded;
 use crate::types::cells::ttl::{Side, TtlMerge, cancel_known, cancel_unknown};
 use crate::types::cells::{Author, Cell, Cells, Kind, Share, join_at};
 use crate::types::stream::commands::merge::FormerGroups;
@@ -29,15 +30,18 @@ pub(super) struct KeyMerge {
     pub(super) conflicts: u64,
     /// Whether a write or an increment has arrived, or was cancelled.
     pub(super) has_news: bool,
+    /// The text of a JSON document whose cells have paths.
+    pub(super) document: Option<Vec<u8>>,
     /// This site, with the revision that the changed cells get.
-    author: Author,
+    pub(super) author: Author,
     sender: u16,
     level: Level,
 }
 
 impl KeyMerge {
     pub(super) fn new(cells: Cells, visible: Option<Item>, author: Author, sender: u16, level: Level) -> Self {
-        Self { cells, visible, merged: BTreeMap::new(), conflicts: 0, has_news: false, author, sender, level }
+        let merged = BTreeMap::new();
+        Self { cells, visible, merged, conflicts: 0, has_news: false, document: None, author, sender, level }
     }
 
     fn load(&self, kind: Kind, name: &[u8]) -> Merged {
@@ -55,7 +59,10 @@ impl KeyMerge {
         // A collected tombstone would circulate forever if it were stored again.
         let was_collected =
             ours.cell.shares.is_empty() && theirs.iter().all(|share| !share.is_live() && has_seen(share));
-        let shares = join_at(self.level, &ours.cell.shares, theirs);
+        let mut shares = join_at(self.level, &ours.cell.shares, theirs);
+        if kind == Kind::Json {
+            prefer_expanded(&mut shares, theirs);
+        }
         // A cell that does not change keeps its revision, which ends relaying.
         let has_changed = !was_collected && shares != ours.cell.shares;
         if has_changed {
@@ -73,14 +80,14 @@ impl KeyMerge {
     }
 
     /// The present result for a path.
-    fn current(&self, kind: Kind, name: &[u8]) -> Cell {
+    pub(super) fn current(&self, kind: Kind, name: &[u8]) -> Cell {
         self.merged
             .get(&(kind, name.to_vec()))
             .map_or_else(|| self.cells.cell(kind, name), |merged| merged.cell.clone())
     }
 
     /// Changes the result for a path, as a local write would.
-    fn correct(&mut self, kind: Kind, name: &[u8], change: impl FnOnce(&mut Vec<Share>)) {
+    pub(super) fn correct(&mut self, kind: Kind, name: &[u8], change: impl FnOnce(&mut Vec<Share>)) {
         let (path, revision) = ((kind, name.to_vec()), self.author.revision);
         let mut shares =
             self.merged.get(&path).map_or_else(|| self.load(kind, name).cell.shares, |of| of.cell.shares.clone());
@@ -159,13 +166,13 @@ impl KeyMerge {
         Kind::DATA.into_iter().filter(is_live).collect()
     }
 
-    fn of_kind(&self, kind: Kind) -> impl Iterator<Item = (&[u8], &Merged)> {
+    pub(super) fn of_kind(&self, kind: Kind) -> impl Iterator<Item = (&[u8], &Merged)> {
         let rest = self.merged.range((kind, Vec::new())..);
         rest.take_while(move |((other, _), _)| *other == kind).map(|((_, name), merged)| (name.as_slice(), merged))
     }
 
     /// Adds cells that have not changed.
-    fn include(&mut self, kind: Kind, names: Vec<Vec<u8>>) {
+    pub(super) fn include(&mut self, kind: Kind, names: Vec<Vec<u8>>) {
         for path in names.into_iter().map(|name| (kind, name)) {
             if !self.merged.contains_key(&path) {
                 let merged = self.load(kind, &path.1);
@@ -210,6 +217,10 @@ impl KeyMerge {
 
     /// What the visible key must change, in the order of the names. If it has another type, it is removed first.
     pub(super) fn differences(&self, kind: Kind) -> Vec<Difference> {
+        if kind == Kind::Json {
+            return Vec::from_iter(self.document_difference());
+        }
+
         let visible = self.visible.as_ref().filter(|_| self.cells.visible_kind() == Some(kind));
         let difference = |(name, merged): (&[u8], &Merged)| {
             let old = visible.filter(|_| merged.was_live).and_then(|item| element(item.value(), name, merged.index));

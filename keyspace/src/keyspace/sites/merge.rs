@@ -10,6 +10,7 @@ use crate::base::ceiling::Ceiling;
 use crate::base::error::CmdError;
 use crate::base::{level, mutant};
 use crate::item::Item;
+use crate::keyspace::sites::document_merge::Resolution;
 use crate::keyspace::sites::key_merge::{KeyMerge, Merged};
 use crate::keyspace::sites::show::{show, show_expiry, show_removal, show_stream};
 use crate::sites::page::{Head, NO_SITES, OpenPage, PageKey, Version, checksum_of, rolled_back};
@@ -31,7 +32,7 @@ impl KeyspaceState {
     pub(super) fn merge_page(&mut self, page: &[u8], has_memory: bool) -> Result<Reply, CmdError> {
         let OpenPage { sender, head, keys } = self.open_page(page, self.revision)?;
         let mut sites = self.sites.clone().ok_or(NO_SITES)?;
-        let cursors = sites.cursors(sender).ok_or(NO_SITES)?;
+        let cursors = *sites.cursors(sender).ok_or(NO_SITES)?;
         let revisions = cursors.map(|cursor| cursor.revision);
         let fits = |bucket: usize| {
             let has_gap = head.rows[bucket][0] > revisions[bucket] && !mutant!(GapAccepted);
@@ -42,6 +43,7 @@ impl KeyspaceState {
         let owned = self.layout.buckets;
         let is_for_this_shard = head.buckets & !owned == 0 && head.elsewhere == u64::from(owned.count_zeros());
         let version = head.offer().min(Version::at(self.level));
+        self.note_paths_of_peer(&mut sites, sender, &head);
         let resume = || Ok(Reply::Resume(Progress::of(owned, revisions).with_version(version).into()));
         if head.is_probe() && !has_memory {
             // The member accepts no page that could end a chain, so nothing else would free this memory.
@@ -134,6 +136,18 @@ impl KeyspaceState {
         Ok(Reply::Done)
     }
 
+    /// Records whether a peer merges documents by path, if its page shows that.
+    fn note_paths_of_peer(&mut self, sites: &mut Arc<Sites>, peer: u16, head: &Head) {
+        let has_paths = self.level >= level::DOCUMENT_PATHS && head.version.max(head.offer()) >= Version::Five;
+        // Only a probe states the sender's newest version.
+        let is_certain = has_paths || head.revision == 0;
+        if is_certain && has_paths != sites.peers_with_paths.contains(&peer) {
+            let peers = &mut Arc::make_mut(sites).peers_with_paths;
+            _ = if has_paths { peers.insert(peer) } else { peers.remove(&peer) };
+            self.view.sites = Some(sites.clone());
+        }
+    }
+
     fn chain_of(&self, sender: u16, PageKey { db, key, .. }: &PageKey<'_>) -> ChainId {
         let bucket = (self.slot_of(key) / BUCKET_SLOTS) as u8;
         ChainId { sender, bucket, key_hash: xxh3_64_with_seed(key, (*db).into()) }
@@ -192,12 +206,22 @@ impl KeyspaceState {
         // The change of the visible key below takes the next revision.
         let author = Author { site: sites.own(), revision: self.revision + 1, now_ms: self.now_ms };
         let mut merge = KeyMerge::new(cells, visible, author, sender, self.level);
+        let is_chained = head.is_part || head.follows.is_some();
         for (kind, name, shares) in &incoming.cells {
-            merge.join(*kind, name, &cell_of(shares).shares, has_seen);
+            // This site may have seen such a write only within its parent. Then it has collected no tombstone of it.
+            let may_be_new = *kind == Kind::Json && !name.is_empty() && (is_chained || merge.has_changed_document());
+            merge.join(*kind, name, &cell_of(shares).shares, |share| !may_be_new && has_seen(share));
         }
 
         if let Some(ttls) = ttls.filter(|_| merge.has_news) {
             correct_ttls(&mut merge, ttls, head, incoming);
+        }
+        if merge.has_changed_document() || head.follows.is_some() && self.level >= level::DOCUMENT_PATHS {
+            merge.resolve_document(match sites.merge_paths() {
+                _ if head.is_part => Resolution::Later,
+                true => Resolution::ByPath,
+                false => Resolution::KeepWhole,
+            });
         }
         if !merge.merged.is_empty() {
             self.apply_merge(db, place, merge);
@@ -210,7 +234,7 @@ impl KeyspaceState {
         let (old_kind, kind, expiry) = (merge.cells.visible_kind(), merge.settle(), merge.expiry(Kind::Expiry, &[]));
         let differences = kind.map(|kind| merge.differences(kind)).unwrap_or_default();
         let former_groups = (kind == Some(Kind::Stream)).then(|| merge.former_groups());
-        let KeyMerge { cells, visible, merged, conflicts, .. } = merge;
+        let KeyMerge { cells, visible, merged, conflicts, document, .. } = merge;
         let now_ms = if self.level >= level::SITES_V2 { self.now_ms } else { 0 };
         let has_expired = old_kind != kind && visible.as_ref().is_some_and(|item| item.is_expired(now_ms));
         drop((cells, visible));
@@ -232,7 +256,7 @@ impl KeyspaceState {
         self.edit_shadow(db, place, |shadow| {
             shadow.is_upkeep = true;
             for ((cell_kind, name), Merged { mut cell, .. }) in merged {
-                if Some(cell_kind) == kind {
+                if Some(cell_kind) == kind && document.is_none() {
                     cell.omit(cell_kind);
                 }
                 // The cells of fields come before those of their TTLs.

@@ -2,6 +2,7 @@
 //!
 //! [`crate::sites`] explains the design. Start at [`steps`], and read [`merge`] next.
 
+mod document_merge;
 mod key_merge;
 mod merge;
 mod shadow_copies;

@@ -1,5 +1,6 @@
 //! Runs scripts of [steps](world) against the oracle: fixed examples, one for each deliberate fault, and random ones.
 
+mod documents;
 mod groups;
 mod late_writes;
 mod oracle;

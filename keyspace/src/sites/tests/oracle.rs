@@ -2,6 +2,7 @@
 //! cursors, runs or tombstones.
 //!
 //! It uses only `std`, so that the simulator can include this file. Numbers are integers, and fields have no TTL.
+//! `documents.rs` gives it the objects and arrays of a JSON document as hashes and lists.
 //!
 //! | command | arguments |
 //! |---|---|

@@ -47,7 +47,7 @@ impl Member {
         member
     }
 
-    fn apply(&mut self, unit: Bytes) -> Bytes {
+    pub(super) fn apply(&mut self, unit: Bytes) -> Bytes {
         let mut bytes = BytesMut::new();
         entry::encode_entry_at(LEVEL, Stamp { era: 0, time_ms: self.now_ms, seed: 1 }, &[unit], &mut bytes);
         self.keyspace.apply(&bytes, true).unwrap().remove(0)
@@ -85,7 +85,7 @@ impl Member {
         self.keyspace.sites().unwrap().peers().map(|peer| peer.id).collect()
     }
 
-    fn progress(&self, peer: u16) -> Progress {
+    pub(super) fn progress(&self, peer: u16) -> Progress {
         let cursors = self.keyspace.sites().unwrap().cursors(peer);
         Progress::of(ALL_BUCKETS, cursors.map_or([0; 128], |all| all.map(|cursor| cursor.revision)))
     }

@@ -2,6 +2,7 @@
 //!
 //! Start at [`shadow`], which turns the writes of one key into cells.
 
+mod document_shadow;
 pub(crate) mod held;
 mod holding;
 pub(crate) mod peers;

@@ -124,6 +124,16 @@ pub(crate) fn read_runs<const N: usize>(reader: &mut Reader<'_>) -> Result<[[u64
     Ok(rows)
 }
 
+/// Appends the ids of some sites.
+pub(crate) fn put_ids(ids: &BTreeSet<u16>, out: &mut Vec<u8>) {
+    wire::put_len(out, ids.len());
+    ids.iter().for_each(|id| wire::put_u64(out, (*id).into()));
+}
+
+pub(crate) fn read_ids(reader: &mut Reader<'_>) -> Result<BTreeSet<u16>, Corrupt> {
+    (0..reader.count(1)?).map(|_| reader.u16()).collect()
+}
+
 /// What a site knows about itself and the others. It has no `Debug`, because it holds the token.
 #[derive(Clone)]
 pub struct Sites {
@@ -142,6 +152,8 @@ pub struct Sites {
     pub(crate) uncopied: Buckets,
     /// The sites that have lost changes which others know, perhaps this one. Nothing is exchanged with them any more.
     pub(crate) rolled_back: BTreeSet<u16>,
+    /// The peers that merge documents by path. One that joins sites which all do is presumed to, until its first probe.
+    pub(crate) peers_with_paths: BTreeSet<u16>,
 }
 
 impl Sites {
@@ -161,6 +173,7 @@ impl Sites {
             buckets,
             uncopied: 0,
             rolled_back,
+            peers_with_paths: BTreeSet::new(),
         };
         sites.adopt(list)?;
         if (16..=256).contains(&sites.token.len()) && sites.get(own).is_some() { Ok(sites) } else { Err(INVALID) }
@@ -237,6 +250,11 @@ impl Sites {
         self.rolled_back.contains(&id)
     }
 
+    /// Whether there are peers, and all merge documents by path.
+    pub fn merge_paths(&self) -> bool {
+        !self.cursors.is_empty() && self.cursors.keys().all(|peer| self.peers_with_paths.contains(peer))
+    }
+
     /// The peers whose acks count.
     pub(crate) fn sound_peers(&self) -> impl Iterator<Item = &Site> {
         self.peers().filter(|peer| !self.is_rolled_back(peer.id) && !self.is_rolled_back(self.own))
@@ -297,11 +315,16 @@ impl Sites {
         const PAUSED: CmdError = CmdError::fixed("READONLY This site is leaving, so it rejects writes. Retry shortly");
         if self.is_removed() {
             Some(REMOVED)
-        } else if self.is_rolled_back(self.own) && level >= level::READ_ONLY_ROLLBACKS {
+        } else if self.rejects_for_rollback(level) {
             Some(ROLLED_BACK)
         } else {
             self.is_paused().then_some(PAUSED)
         }
+    }
+
+    /// Whether this site rejects writes because it was rolled back.
+    pub(crate) fn rejects_for_rollback(&self, level: Level) -> bool {
+        self.is_rolled_back(self.own) && level >= level::READ_ONLY_ROLLBACKS
     }
 
     /// The ids and removal marks, which must be equal at the sender and the receiver of a page.
@@ -337,6 +360,7 @@ impl Sites {
         let before = self.membership();
         self.list = list;
         if self.membership() != before {
+            let merged_paths = self.merge_paths();
             let (old, is_removed) = (std::mem::take(&mut self.cursors), self.is_removed());
             let reset = |cursor: Cursor| match mutant!(NewListKeepsAcks) {
                 true => cursor,
@@ -345,9 +369,11 @@ impl Sites {
             for peer in self.list.iter().filter(|site| !is_removed && !site.is_removed && site.id != self.own) {
                 let cursors = old.get(&peer.id).map_or([Cursor::default(); BUCKETS], |cursors| cursors.map(reset));
                 self.cursors.insert(peer.id, cursors);
+                self.peers_with_paths.extend(merged_paths.then_some(peer.id));
             }
 
             self.rolled_back.retain(|id| *id == self.own || self.cursors.contains_key(id));
+            self.peers_with_paths.retain(|id| self.cursors.contains_key(id));
             if self.cursors.is_empty() {
                 (self.uncopied, self.rolled_back) = Default::default();
             }
@@ -375,6 +401,7 @@ impl Sites {
             }
         }
         self.buckets |= buckets;
+        self.peers_with_paths.extend(source.peers_with_paths.iter().filter(|id| self.cursors.contains_key(id)));
         self.uncopied = self.uncopied & !buckets | source.uncopied & buckets;
         if self.is_paused() {
             self.paused_at = self.paused_at.max(source.paused_at);
@@ -407,13 +434,12 @@ impl Sites {
 
     pub(crate) fn put_gaps(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.uncopied.to_le_bytes());
-        wire::put_len(out, self.rolled_back.len());
-        self.rolled_back.iter().for_each(|id| wire::put_u64(out, (*id).into()));
+        put_ids(&self.rolled_back, out);
     }
 
     pub(crate) fn read_gaps(&mut self, reader: &mut Reader<'_>) -> Result<(), Corrupt> {
         self.uncopied = reader.u128_le()?;
-        self.rolled_back = (0..reader.count(1)?).map(|_| reader.u16()).collect::<Result<_, _>>()?;
+        self.rolled_back = read_ids(reader)?;
         Ok(())
     }
 }

@@ -102,7 +102,7 @@ pub(crate) struct Shadow<'a> {
     /// Whether a site's time can go back.
     pub(super) has_eras: bool,
     /// Whether a cell with data was written or incremented.
-    has_written: bool,
+    pub(super) has_written: bool,
     /// Whether the key has all writes of a site up to one of its revisions.
     pub(super) has_all_before: &'a dyn Fn(u16, u64) -> bool,
     /// No cell can be collected before this revision is stable. The shadow's item keeps it as its expiry.
@@ -197,7 +197,7 @@ impl<'a> Shadow<'a> {
     }
 
     /// Cancels the live cells at these positions.
-    fn cancel(&mut self, positions: Range<usize>) {
+    pub(super) fn cancel(&mut self, positions: Range<usize>) {
         if !positions.is_empty() {
             self.work += positions.len();
             self.tombstones += positions.len() as i64;
@@ -239,7 +239,7 @@ impl<'a> Shadow<'a> {
             return None;
         };
         let value = item.value();
-        // A string or a document overwrites its only cell below.
+        // A string or a document overwrites its cells below.
         let kept = if is_whole && !kind.is_whole() { 0..0 } else { self.cells.positions(kind) };
         if is_whole || !mutant!(OtherTypesKept) {
             self.cancel(kept.end..data);
@@ -255,6 +255,8 @@ impl<'a> Shadow<'a> {
         let mut difference = None;
         if is_whole {
             self.write_all(kind, value);
+        } else if kind == Kind::Json {
+            difference = self.record_document(&touched.touches);
         } else if let Some(stream) = Stream::from_ref(value) {
             self.record_stream(stream, &touched.touches);
         } else {
@@ -295,7 +297,7 @@ impl<'a> Shadow<'a> {
                     let name = self.position_at(*index).expect("invariant: each element has a cell");
                     self.write(kind, &name, Content::Visible);
                 }
-                Touch::LastId | Touch::Entry(_) | Touch::Group(..) | Touch::Acks(..) => {}
+                Touch::LastId | Touch::Entry(_) | Touch::Group(..) | Touch::Acks(..) | Touch::Document(_) => {}
             }
         }
         difference
@@ -335,6 +337,7 @@ impl<'a> Shadow<'a> {
         }
         match kind {
             _ if !kind.is_whole() && self.write_in_bulk(kind, value) => {}
+            Kind::Json => self.write_document(),
             Kind::List => self.insert(0, value.len()),
             _ => value.exchange().for_each_cell(&mut |name, content, end| self.write_cell(kind, name, content, end)),
         }

@@ -1,6 +1,9 @@
 //! Touches: the parts of keys that the running command has written, in a tenant with sites.
 //!
-//! A touch holds no value. After the command, [`shadows`](super::shadows) reads the values from the visible key.
+//! Only the touch of a document holds values. After the command, [`shadows`](super::shadows) reads all others from the
+//! visible key.
+
+use quorate_json::Change;
 
 use crate::types::stream::Id;
 
@@ -26,9 +29,31 @@ pub(crate) enum Touch {
     Group(Vec<u8>, Option<Id>),
     /// May advance the frontier of a consumer group, which was at this id.
     Acks(Vec<u8>, Id),
+    /// Changes values within a JSON document.
+    Document(Box<DocumentEdit>),
+}
+
+/// One round of edits in a document.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DocumentEdit {
+    pub(crate) change: Change,
+    pub(crate) replacement: Replacement,
+    /// The document before the edits, if its cell omits that.
+    pub(crate) former_text: Option<Vec<u8>>,
+}
+
+/// What it means if an edit replaces a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Replacement {
+    Write,
+    Increment,
 }
 
 impl Touch {
+    pub(super) fn document_edit(&self) -> Option<&DocumentEdit> {
+        if let Self::Document(edit) = self { Some(edit) } else { None }
+    }
+
     pub(crate) fn element(name: &[u8]) -> Self {
         Self::Element(name.to_vec())
     }

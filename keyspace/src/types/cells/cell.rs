@@ -4,6 +4,7 @@
 
 use std::cmp::{Ordering, Reverse};
 
+use super::document;
 use super::position::{self, Author};
 use crate::base::level::{Level, SITES_V2};
 use crate::base::longdouble::LongDouble;
@@ -17,7 +18,7 @@ use crate::types::traits::NEVER;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Kind {
-    /// A JSON document. Its name is empty.
+    /// A JSON document, or a value in it, named by its [path](super::document::name).
     Json = 0,
     /// An entry of a stream, one of its consumer groups, or its last id.
     Stream = 1,
@@ -46,7 +47,7 @@ impl Kind {
         Self::DATA.into_iter().chain([Self::Expiry, Self::FieldExpiry]).find(|kind| *kind as u8 == code)
     }
 
-    /// Whether one cell holds the whole value.
+    /// Whether a write of the whole value takes one cell.
     pub(crate) fn is_whole(self) -> bool {
         matches!(self, Self::Json | Self::String)
     }
@@ -59,14 +60,10 @@ impl Kind {
     /// Whether a cell of this kind can have this name and these shares.
     pub(crate) fn allows(self, name: &[u8], shares: &[Share]) -> bool {
         let allows_share = |share: &Share| {
-            let has_sums = matches!(self, Self::ZSet | Self::Hash | Self::String | Self::Expiry);
+            let has_sums = matches!(self, Self::Json | Self::ZSet | Self::Hash | Self::String | Self::Expiry);
             let has_times = matches!(self, Self::Hash | Self::Expiry);
             let allows_content = match (&share.content, self) {
-                (Content::Cancelled, _) | (_, Self::List | Self::Hash | Self::String) => true,
-                (Content::Visible, Self::Json) => true,
-                (Content::Bytes(bytes), Self::Json) => {
-                    quorate_json::parse(bytes, None).is_ok_and(|json| json.text == *bytes)
-                }
+                (Content::Cancelled, _) | (_, Self::Json | Self::List | Self::Hash | Self::String) => true,
                 (Content::Visible, _) => self == Self::Stream && matches!(Part::of(name), Some(Part::Entry(_))),
                 (Content::Bytes(bytes), Self::Stream) => Part::of(name).is_some_and(|part| part.allows(bytes)),
                 (Content::Bytes(bytes), Self::Set) => bytes.is_empty(),
@@ -78,7 +75,8 @@ impl Kind {
         let allows_name = match self {
             Self::Stream => Part::of(name).is_some(),
             Self::List => position::is_valid(name),
-            Self::Json | Self::String | Self::Expiry => name.is_empty(),
+            Self::Json => document::allows(name, shares),
+            Self::String | Self::Expiry => name.is_empty(),
             _ => true,
         };
         allows_name && shares.iter().all(allows_share)
@@ -314,14 +312,31 @@ impl Cell {
         self.increments().fold(0, |sum, (total, reset)| sum.wrapping_add(total.int).wrapping_sub(reset.int))
     }
 
-    /// The winning write plus all increments, before rounding. `None` if that write is no finite number.
-    pub(crate) fn number(&self, kind: Kind) -> Option<LongDouble> {
-        let mut number = self.latest().map_or(Some(LongDouble::ZERO), |bytes| number_of(kind, bytes))?;
+    /// Whether increments count in it.
+    pub(crate) fn has_increments(&self) -> bool {
+        self.increments().next().is_some()
+    }
+
+    /// A number plus all increments, before rounding.
+    pub(super) fn float_sum(&self, mut number: LongDouble) -> LongDouble {
         for (total, reset) in self.increments() {
             let [total, reset] = [total, reset].map(|sum| sum.float.unwrap_or(LongDouble::ZERO));
             number = number.saturating_plus(total.saturating_plus(-reset));
         }
-        Some(number.saturating_plus(LongDouble::from_wide(self.int_increments())))
+        number.saturating_plus(LongDouble::from_wide(self.int_increments()))
+    }
+
+    /// The 64-bit integer that is nearest to `base` plus all increments. `None` unless these are integers.
+    pub(super) fn int_sum(&self, base: i64) -> Option<i64> {
+        let are_ints = self.increments().all(|(total, reset)| total.float == reset.float);
+        are_ints
+            .then(|| self.int_increments().saturating_add(base.into()).clamp(i64::MIN.into(), i64::MAX.into()) as i64)
+    }
+
+    /// The winning write plus all increments, before rounding. `None` if that write is no finite number.
+    pub(crate) fn number(&self, kind: Kind) -> Option<LongDouble> {
+        let written = self.latest().map_or(Some(LongDouble::ZERO), |bytes| number_of(kind, bytes))?;
+        Some(self.float_sum(written))
     }
 
     /// The visible bytes of a cell in which increments count.
@@ -330,11 +345,8 @@ impl Cell {
         if kind == Kind::ZSet {
             return Some(score_bytes(self.number(kind)?.to_f64()));
         }
-        let is_int = self.increments().all(|(total, reset)| total.float == reset.float);
-        let text = match self.latest().map_or(Some(0), parse_int).filter(|_| is_int) {
-            Some(base) => {
-                self.int_increments().saturating_add(base.into()).clamp(i64::MIN.into(), i64::MAX.into()).to_string()
-            }
+        let text = match self.latest().map_or(Some(0), parse_int).and_then(|base| self.int_sum(base)) {
+            Some(sum) => sum.to_string(),
             None => self.number(kind)?.to_text(),
         };
         Some(text.into_bytes())
@@ -356,6 +368,11 @@ impl Cell {
         {
             only.content = Content::Visible;
         }
+    }
+
+    /// Whether it lacks bytes that the visible key has.
+    pub(crate) fn omits(&self) -> bool {
+        self.shares.iter().any(|share| share.content == Content::Visible)
     }
 
     /// The inverse of [`Cell::omit`].

@@ -4,6 +4,7 @@
 
 mod cell;
 pub(crate) mod commands;
+pub(crate) mod document;
 mod encoding;
 mod late;
 mod page;

@@ -40,8 +40,20 @@ pub(crate) fn between(before: Option<&[u8]>, after: Option<&[u8]>, author: Autho
     }
 }
 
+/// The position of an element that was written together with its JSON array. It names no site, and has the array's tag
+/// in place of a revision.
+pub(super) fn within_write(index: u64, tag: u64) -> Vec<u8> {
+    [&(ZERO + index).to_be_bytes()[..], &[0, 0], &tag.to_be_bytes()].concat()
+}
+
+/// The tag of a position that [`within_write`] has returned.
+pub(super) fn tag_of(position: &[u8]) -> Option<u64> {
+    let tag = position.get(size_of::<u64>()..)?.strip_prefix(&[0, 0])?;
+    tag.try_into().ok().map(u64::from_be_bytes)
+}
+
 /// Whether these bytes are a position whose numbers cannot overflow.
-pub(super) fn is_valid(position: &[u8]) -> bool {
+pub(crate) fn is_valid(position: &[u8]) -> bool {
     !position.is_empty() && position.len().is_multiple_of(PART) && is_within(position, ZERO / 4 * 3)
 }
 

@@ -1,6 +1,6 @@
 //! What the handlers share: they look at a document within a limit of work, plan all edits, and only then make them.
 
-use quorate_json::{Canonical, Document, Edit, Error, Path, Precision, Rules, Text, parse};
+use quorate_json::{Canonical, Change, Document, Edit, Error, Path, Precision, Rules, Text, parse};
 
 use crate::base::args::Args;
 use crate::base::dialect::Dialect;
@@ -12,6 +12,7 @@ use crate::cx::{ReadCx, TOO_LARGE_FOR_SITES, Touch, WriteCx};
 use crate::effects::{Event, event};
 use crate::item::Item;
 use crate::state::sites::shadow::ELEMENT_BYTES;
+use crate::state::sites::touches::{DocumentEdit, Replacement};
 use crate::types::json::encoding::MAX_BYTES;
 use crate::types::json::value::bytes_after;
 use crate::types::json::{Json, JsonRef};
@@ -21,6 +22,9 @@ pub(super) type Done<T = ()> = Result<T, CmdError>;
 
 pub(super) const NO_KEY: CmdError = CmdError::fixed("ERR could not perform this operation on a key that doesn't exist");
 pub(super) const NO_PATH: CmdError = CmdError::fixed("ERR Path does not exist");
+
+/// The event of the one command whose changes add up at sites.
+pub(super) const INCREMENT: &str = "json.numincrby";
 
 /// The work of parsing a byte, and of one that FPHA rounds.
 pub(super) const PARSE_WORK: usize = 4;
@@ -191,8 +195,34 @@ pub(super) fn check<'v>(
 /// Makes edits, one round after the other, with one event. Creates a missing key.
 pub(super) fn commit(cx: &mut WriteCx<'_>, key: &[u8], event: &'static str, rounds: &[Checked<'_>]) -> Done {
     let revision = cx.group().revision;
-    let apply = |json: &mut Json| rounds.iter().for_each(|edits| json.apply(&edits.0, revision));
+    let replacement = if event == INCREMENT { Replacement::Increment } else { Replacement::Write };
+    let root = cx.root_for_paths(key);
+
+    let mut touches = Vec::new();
+    let apply = |json: &mut Json| {
+        for Checked(edits) in rounds {
+            if let Some(root) = &root {
+                let former_text = (root.omits() && touches.is_empty()).then(|| json.as_ref().whole().into_owned());
+                touches.push(touch_of(json.as_ref(), edits, replacement, former_text));
+            }
+            json.apply(edits, revision);
+        }
+    };
     cx.edit_or_create(key, Event::new(event::MODULE, event), apply)?;
-    cx.touch(key, || [Touch::element(&[])]);
+
+    cx.touch(key, || if touches.is_empty() { vec![Touch::element(&[])] } else { touches });
     Ok(())
+}
+
+/// What sites must know about a round of edits in this document.
+fn touch_of(json: JsonRef<'_>, edits: &[Edit<'_>], replacement: Replacement, former_text: Option<Vec<u8>>) -> Touch {
+    // An expired document may still have cells, but a write finds it empty.
+    let change =
+        Some(json).filter(|json| json.bytes() > 0).map(|json| Document::new(&json, usize::MAX).change_of(edits));
+    match change {
+        Some(Ok(change)) if replacement == Replacement::Increment || matches!(change, Change::Children(_)) => {
+            Touch::Document(Box::new(DocumentEdit { change, replacement, former_text }))
+        }
+        _ => Touch::element(&[]),
+    }
 }

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use quorate_json::{Canonical, Document, Edit, Kind, Node, Number, Path, Rules, Text, unquote};
 
 use super::access::{
-    Allowance, Done, HasRules, MATCH_BYTES, NO_KEY, check, commit, expected, index, json_of, key_and_path, no_path_to,
-    operand, value,
+    Allowance, Done, HasRules, INCREMENT, MATCH_BYTES, NO_KEY, check, commit, expected, index, json_of, key_and_path,
+    no_path_to, operand, value,
 };
 use super::arithmetic::{Exactness, Operator, is_wide};
 use super::read::reply_number;
@@ -181,7 +181,7 @@ fn calculate(
 }
 
 pub(super) fn numincrby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    calculate(cx, args, out, "json.numincrby", Operator::Add)
+    calculate(cx, args, out, INCREMENT, Operator::Add)
 }
 
 pub(super) fn nummultby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
