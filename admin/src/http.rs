@@ -274,7 +274,7 @@ impl Route {
             Self::Check => post(check),
             Self::ResetDefaultUser => post(|app| ask(app, Request::ResetDefaultUser)),
             Self::SetSettings => patch(set_settings),
-            Self::Link => get(|app| ask(app, Request::Link(LinkRequest::Status))),
+            Self::Link => get(link),
             Self::StartLink => data::with_body(LinkRequest::Start),
             Self::CancelLink => delete(|app| ask(app, Request::Link(LinkRequest::Cancel))),
             Self::ResumeLink => data::with_body(LinkRequest::Resume),
@@ -422,6 +422,14 @@ pub async fn serve(
 
 async fn ask(Extension(app): Extension<App>, request: Request) -> Response {
     answer(app.service.respond(request).await)
+}
+
+async fn link(Extension(app): Extension<App>, headers: HeaderMap) -> Response {
+    let mut status = app.service.respond(Request::Link(LinkRequest::Status)).await;
+    if app.is_viewer(&headers) {
+        status.iter_mut().for_each(crate::overview::hide_link_error);
+    }
+    answer(status)
 }
 
 async fn set_settings(

@@ -24,6 +24,7 @@ const TIMEOUT: Duration = Duration::from_millis(700);
 #[cfg(not(madsim))]
 pub(crate) fn hide_data(overview: &mut Value) {
     overview["is_viewer"] = true.into();
+    hide_link_error(&mut overview["link"]);
     let reports = overview["reports"].as_array_mut().into_iter().flatten();
     for activity in reports.filter_map(|report| report["activity"].as_object_mut()) {
         activity.retain(|part, _| !["largest", "busiest", "indexes", "event_streams"].contains(&part.as_str()));
@@ -35,6 +36,14 @@ pub(crate) fn hide_data(overview: &mut Value) {
     let tenants = overview["tenants"].as_array_mut().into_iter().flatten();
     for index in tenants.filter_map(|tenant| tenant["indexes"].as_array_mut()).flatten() {
         index["last_failure"] = Value::Null;
+    }
+}
+
+/// Prepares the state of a link for the `viewer-token`. Its error may name a key, or quote a value.
+#[cfg(not(madsim))]
+pub(crate) fn hide_link_error(link: &mut Value) {
+    if let Some(error) = link.get_mut("error").filter(|error| error.is_string()) {
+        *error = "only the admin token sees the reason".into();
     }
 }
 
@@ -118,6 +127,7 @@ impl AdminService {
                 roles,
                 damaged: listed_by(&reports, "damaged"),
                 disputed: listed_by(&reports, "disputed"),
+                lost_writes: listed_by(&reports, "lost_writes"),
                 witness_logs: listed_by(&reports, "witness_logs"),
                 used_memory,
             };

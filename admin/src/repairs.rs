@@ -15,7 +15,7 @@ pub const REPAIR_WARNING: &str = "the replica of tenant";
 /// How long the status mentions a completed repair.
 const SHOWN_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// A shard whose replica on this member is damaged or disputed, or was repaired.
+/// A shard whose replica on this member is damaged or disputed, was repaired, or has kept lost writes.
 struct Case {
     tenant: String,
     shard: GroupId,
@@ -33,7 +33,9 @@ fn cases(member: &Member) -> Vec<Case> {
             let has_replica = shard.group().replica_number().is_some();
             status.is_damaged &= has_replica;
             status.is_disputed &= has_replica && !shard.group().is_witness();
-            if status.is_damaged || status.is_disputed || status.repairs > 0 {
+            // The operator ends this trouble by deleting the file.
+            status.lost_writes.retain(|file| file.exists());
+            if status.is_damaged || status.is_disputed || status.repairs > 0 || !status.lost_writes.is_empty() {
                 let is_primary = shard.executor().engine().is_primary();
                 cases.push(Case { tenant: tenant.name().to_owned(), shard: shard.id(), is_primary, status });
             }
@@ -59,6 +61,11 @@ pub(crate) fn disputed_replicas(member: &Member) -> Vec<DamagedReplica> {
     replicas_with(member, |status| status.is_disputed && !status.is_damaged)
 }
 
+/// The replicas that have kept acknowledged writes which the others have lost.
+pub(crate) fn replicas_with_lost_writes(member: &Member) -> Vec<DamagedReplica> {
+    replicas_with(member, |status| !status.lost_writes.is_empty())
+}
+
 fn replicas_with(member: &Member, is_wanted: fn(&RepairStatus) -> bool) -> Vec<DamagedReplica> {
     let Some(id) = member.meta().map(|meta| meta.group().member_id()) else { return Vec::new() };
     let wanted = cases(member).into_iter().filter(|case| is_wanted(&case.status));
@@ -75,12 +82,29 @@ pub(crate) fn metrics(page: &mut Page, member: &Member) {
         "Replicas of this member that are damaged or too large for its memory, and not replaced yet.",
         damaged as f64,
     );
+    page.gauge(
+        "quorate_lost_write_files",
+        "Files in which this member keeps acknowledged writes that the other members have lost.",
+        cases.iter().map(|case| case.status.lost_writes.len()).sum::<usize>() as f64,
+    );
     page.counter("quorate_replica_repairs_total", "Completed repairs of this member's replicas.", repairs);
 }
 
 /// The warnings for `quorate status`.
 pub(crate) fn warnings(member: &Member) -> Vec<String> {
-    cases(member).into_iter().filter_map(warning).collect()
+    let cases = cases(member);
+    let lost = Vec::from_iter(cases.iter().flat_map(lost_write_warnings));
+    lost.into_iter().chain(cases.into_iter().filter_map(warning)).collect()
+}
+
+fn lost_write_warnings(Case { tenant, shard, status, .. }: &Case) -> impl Iterator<Item = String> {
+    status.lost_writes.iter().map(move |file| {
+        format!(
+            "{REPAIR_WARNING} {tenant}, shard {shard}, had acknowledged writes that the other members have lost. Take \
+             what you need from {}, and then delete that file",
+            file.display()
+        )
+    })
 }
 
 fn warning(Case { tenant, shard, is_primary, status }: Case) -> Option<String> {

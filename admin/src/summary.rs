@@ -73,6 +73,7 @@ pub(crate) struct Findings<'a> {
     pub(crate) roles: RolesView,
     pub(crate) damaged: Vec<DamagedReplica>,
     pub(crate) disputed: Vec<DamagedReplica>,
+    pub(crate) lost_writes: Vec<DamagedReplica>,
     pub(crate) witness_logs: Vec<WitnessLog>,
     pub(crate) used_memory: u64,
 }
@@ -169,6 +170,10 @@ impl Findings<'_> {
         for shard in BTreeSet::from_iter(disputed.map(|one| one.shard)) {
             let message = "its replicas have different data, and nothing shows which is right".to_owned();
             found.push(view(Some(shard), (TroubleCode::ReplicasDiffer, message)));
+        }
+        for replica in self.lost_writes.iter().filter(|one| one.tenant == tenant.name) {
+            let message = format!("it has lost acknowledged writes, which member {} keeps in a file", replica.member);
+            found.push(view(Some(replica.shard), (TroubleCode::WritesLost, message)));
         }
         found
     }
@@ -272,7 +277,8 @@ impl AdminService {
     fn failing_link(&self, tenant: &str) -> Option<String> {
         let link = self.find(tenant)?.links().ok()?.view()?;
         match link.state.as_str() {
-            "stopped" => Some(format!("its link has stopped: {}", link.error.unwrap_or_default())),
+            // The reason may name a key, which the `viewer-token` must not see.
+            "stopped" => Some("its link has stopped: 'quorate follow status' says why".to_owned()),
             "importing" => None,
             _ => (link.age_ms > LINK_SILENCE_MS)
                 .then(|| format!("its link has received nothing for {} min", link.age_ms / 60_000)),

@@ -80,6 +80,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has found that members hold different data"
+      - alert: QuorateWritesLost
+        expr: quorate_lost_write_files > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} keeps acknowledged writes that the other members have lost"
       - alert: QuorateReplicaRepaired
         # A repair at the start can end before the first scrape.
         expr: >-

@@ -7,6 +7,7 @@
 //! A witness has no state either. It counts as damaged for as long as it exists, so every check that keeps a damaged
 //! replica from serving also covers witnesses. Only [`Integrity::status`] tells the two apart.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -65,6 +66,7 @@ struct Record {
     has_differed: bool,
     disputed_file: DisputedFile,
     kept_in: Option<PathBuf>,
+    lost_writes: BTreeSet<PathBuf>,
 }
 
 /// The file in which a replica keeps its state after an undecided comparison.
@@ -98,6 +100,8 @@ pub struct RepairStatus {
     pub is_disputed: bool,
     /// The latest file in which the replica has kept a state that was disputed or outvoted.
     pub kept_in: Option<PathBuf>,
+    /// The files with acknowledged writes that the group has lost. An operator may have deleted them since.
+    pub lost_writes: BTreeSet<PathBuf>,
 }
 
 impl RepairStatus {
@@ -206,6 +210,7 @@ impl Integrity {
             since_repair: record.repaired_at.map(|at| at.elapsed()),
             is_disputed: self.is_disputed() || record.disputed_file != DisputedFile::None,
             kept_in: record.kept_in.clone(),
+            lost_writes: record.lost_writes.clone(),
         }
     }
 
@@ -245,6 +250,10 @@ impl Integrity {
 
     pub(crate) fn note_kept(&self, path: PathBuf) {
         self.record.lock().kept_in = Some(path);
+    }
+
+    pub(crate) fn note_lost_writes(&self, file: PathBuf) {
+        self.record.lock().lost_writes.insert(file);
     }
 
     /// Records that the state is disputed. Returns whether the caller has to keep it, which is needed once in each

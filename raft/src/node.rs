@@ -31,7 +31,7 @@ use crate::offline::{NewGroup, chunks_of, write_group};
 use crate::placement::{ReplicaId, ReplicaRole};
 use crate::runtime::{self, Instant, Spawner, ThreadLoad, spawn};
 use crate::services::{self, service_fn};
-use crate::transport::{Directory, Security, Transport};
+use crate::transport::{Directory, Runs, Security, Transport, WENT_BACK};
 use crate::types::{GroupId, Member, MemberId};
 
 /// A dependent group with less log than this takes no checkpoint when the node stops: a replay is faster.
@@ -58,6 +58,7 @@ struct Inner {
     disk: Arc<DiskWatch>,
     /// See [`Node::watch_file`].
     other_file: OnceLock<Box<dyn Fn() -> Option<u64> + Send + Sync>>,
+    runs: Arc<Runs>,
     /// The runtime on which the node was opened.
     consensus: Spawner,
     stopped: AtomicBool,
@@ -152,10 +153,15 @@ impl Node {
         }
         raft_config(&config.timings, config.timings.main_heartbeats())?;
         let promises = Promises::open(&config).await;
+        let runs = Arc::new(Runs::begin(config.disk.clone(), &config.dir, config.identity.incarnation).await);
+        if runs.has_gone_back() {
+            return Err(NodeError::Damaged(format!("this member {WENT_BACK}")));
+        }
+
         let directory = Directory::new(config.identity);
         let security =
             Security { secret: config.secret.clone(), filter: config.peer_filter.clone(), tls: config.tls.clone() };
-        let transport = Transport::listen(directory, &config.listen, security, config.limits.frame_bytes)
+        let transport = Transport::listen(directory, runs.clone(), &config.listen, security, config.limits.frame_bytes)
             .await
             .map_err(|source| NodeError::Listen { addr: config.listen.clone(), source })?;
         let inner = Arc::new(Inner {
@@ -164,6 +170,7 @@ impl Node {
             checkpoints: checkpoints.map_or_else(OnceLock::new, OnceLock::from),
             manifests,
             transport,
+            runs,
             groups: Arc::default(),
             siblings: Arc::default(),
             promises,
@@ -180,6 +187,13 @@ impl Node {
         inner.transport.serve(services::LEADS, inner.siblings.clone());
         watch_disk(Arc::downgrade(&inner)).map_err(storage)?;
         Ok(Node { inner })
+    }
+
+    /// Waits until a peer has found that this member has started from an older copy of its data directory. The member
+    /// must then stop. Returns the reason.
+    pub async fn gone_back(&self) -> String {
+        self.inner.runs.until_gone_back().await;
+        format!("it {WENT_BACK}, and its data counts as damaged")
     }
 
     /// Returns the main group, which has no replica until [`Node::open_group`].

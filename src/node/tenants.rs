@@ -174,6 +174,7 @@ impl<'a> Tenants<'a> {
         tokio::select! {
             biased;
             reason = meta.failed() => return Err(Failure::Stopped(reason)),
+            reason = replicas.meta.node().gone_back() => return Err(Failure::Stopped(reason)),
             Some(reason) = self.failures.recv() => return Err(Failure::Stopped(reason)),
             Some(ended) = self.running_jobs.next() => self.end_job(ended)?,
             () = meta.catalog_changed().until(is_behind_catalog) => self.follow_catalog().await,

@@ -316,6 +316,29 @@ class Damage(Scenario):
         self.alert("QuorateDamagePersists")
         self.trouble("replica_damaged", words="member 1")
 
+    def test_a_disk_goes_back(self):
+        self.start(3)
+        self.kill(self.hosts[2])
+        self.kill(self.hosts[1])
+        directory = self.dir / self.hosts[1]
+        copy = shutil.copytree(directory, self.dir / "copy")
+        self.start_member(1)
+        self.wait("a write succeeds", lambda: self.redis.set("key", "acknowledged"))
+        self.processes[self.hosts[0]].terminate()
+        self.processes[self.hosts[0]].wait()
+        self.kill(self.hosts[1])
+
+        shutil.rmtree(directory)
+        copy.rename(directory)
+        self.start_member(1)
+        self.start_member(2)
+        self.wait("the two have a leader", lambda: self.try_quorate("tenant", "set", "default", "--ram", "0", at=2))
+        for _ in range(10):
+            self.client(self.hosts[2]).incr("other")
+        self.start_member(0)
+        self.alert("QuorateWritesLost")
+        self.trouble("writes_lost", words="member 1")
+
     def test_a_command_panics(self):
         self.start(1)
         with contextlib.suppress(redis.RedisError):

@@ -1,4 +1,4 @@
-//! Keeps a state that a comparison has called into question, as a backup file in the folder `kept` of the data
+//! Keeps a state that differs from that of the other replicas, as a backup file in the folder `kept` of the data
 //! directory.
 //!
 //! A majority can be wrong, and a disputed replica can be moved, or replaced by a snapshot. The file outlasts all that,
@@ -21,6 +21,7 @@ use crate::runtime::blocking;
 use crate::types::{GroupId, LogId};
 
 const FOLDER: &str = "kept";
+const LOST_SUFFIX: &str = "-lost";
 /// The work of one turn on a blocking thread. The process can stop between two turns.
 const STEP_BYTES: usize = 2 << 20;
 
@@ -29,6 +30,26 @@ const STEP_BYTES: usize = 2 << 20;
 pub(crate) struct Exhibit {
     pub(crate) last: LogId,
     pub(crate) view: Arc<dyn View>,
+}
+
+/// Why a state is kept.
+#[derive(Clone, Copy)]
+pub(crate) enum Occasion {
+    /// A comparison has found a difference.
+    Difference,
+    /// The state has acknowledged writes that the group has lost (`fork.rs`).
+    LostWrites,
+}
+
+impl Occasion {
+    /// The name of the file for the state after the entry `index`, without its extension.
+    pub(crate) fn stem(self, group: GroupId, index: u64) -> String {
+        let suffix = match self {
+            Self::Difference => "",
+            Self::LostWrites => LOST_SUFFIX,
+        };
+        format!("{}{index}{suffix}", name_prefix(group))
+    }
 }
 
 /// Why a state was not kept.
@@ -59,19 +80,26 @@ pub(crate) struct Evidence {
 impl Evidence {
     /// Writes a state to a new file, and returns its path. Callers take turns, because the group has one temporary
     /// file.
-    pub(crate) async fn keep(&self, exhibit: Exhibit, leave: Leave) -> Result<PathBuf, KeepError> {
+    pub(crate) async fn keep(&self, exhibit: Exhibit, occasion: Occasion, leave: Leave) -> Result<PathBuf, KeepError> {
         let folder = self.data_dir.join(FOLDER);
         let path = folder.join(format!("group-{}.part", self.group));
         let place = Place { disk: self.disk.clone(), folder, path, leave };
 
-        let kept = self.write(exhibit, place.clone()).await;
+        let kept = self.write(exhibit, occasion, place.clone()).await;
         if kept.is_err() {
             let _ = blocking(move || place.disk.remove(&place.path)).await;
         }
         kept
     }
 
-    async fn write(&self, exhibit: Exhibit, place: Place) -> Result<PathBuf, KeepError> {
+    /// Lists the files of [`Occasion::LostWrites`]. Blocks.
+    pub(crate) fn lost_writes(&self) -> Vec<PathBuf> {
+        let is_lost =
+            |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().contains(LOST_SUFFIX));
+        kept_files(&*self.disk, &self.data_dir, self.group).into_iter().filter(is_lost).collect()
+    }
+
+    async fn write(&self, exhibit: Exhibit, occasion: Occasion, place: Place) -> Result<PathBuf, KeepError> {
         let leader = exhibit.last.committed_leader_id();
         let head = Head {
             program: format!("quorate {}{OF_ONE_REPLICA}", env!("CARGO_PKG_VERSION")),
@@ -83,7 +111,7 @@ impl Evidence {
             taken_ms: self.clock.now_ms(),
             ..Head::default()
         };
-        let stem = format!("{}{}", name_prefix(self.group), head.index);
+        let stem = occasion.stem(self.group, head.index);
 
         let mut writer = read_state(move || Writer::begin(place, head, exhibit.view)).await?;
         while !writer.has_all_chunks() {

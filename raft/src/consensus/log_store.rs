@@ -151,6 +151,14 @@ impl LogStore {
         }
     }
 
+    /// Returns whether this replica has synced an entry before it acknowledged it. For a purged one, the policy
+    /// decides.
+    pub(super) fn has_synced_at_once(&self, index: u64) -> bool {
+        let entry = self.entries(index, index + 1, READ_BYTES).ok().and_then(|mut entries| entries.pop());
+        let need = entry.map_or(SyncNeed::Policy, |entry| self.sync_need(&entry));
+        need.under(self.log.sync_policy()) == SyncNeed::Now
+    }
+
     /// Returns the last membership in the log. Reads all of it.
     pub(crate) fn last_membership(&self) -> io::Result<Option<Membership>> {
         let mut next = self.log.first_index();

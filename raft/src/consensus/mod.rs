@@ -65,6 +65,7 @@ use crate::consensus::catch_up::CatchUp;
 use crate::consensus::checkpoint::Checkpoints;
 use crate::consensus::disk_watch::DiskWatch;
 use crate::consensus::followers::Followers;
+use crate::consensus::fork::Fork;
 use crate::consensus::health::Health;
 use crate::consensus::lease::{LastContact, Lease};
 use crate::consensus::log_store::{Durable, LogStore};
@@ -209,7 +210,7 @@ impl Consensus {
         let applying = adapter.applying(log_store.clone());
         let start = |log_store| RaftHandle::new(me, raft_config.clone(), network.clone(), log_store, applying.clone());
         let raft = match start(log_store.clone()).await {
-            Err(_) if adapter.has_deferred() => start(log_store.without_replay()).await,
+            Err(_) if adapter.has_deferred() => start(log_store.clone().without_replay()).await,
             started => started,
         };
         let raft = raft.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {}", plain(&e))))?;
@@ -240,7 +241,7 @@ impl Consensus {
             promise,
             held_log: Arc::default(),
             unsynced,
-            fork: Arc::default(),
+            fork: Fork::new(group, raft.clone(), log_store, adapter.clone()),
             adapter: adapter.clone(),
             lease: lease.clone(),
             round_trips: transport.round_trips(),

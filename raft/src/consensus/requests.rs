@@ -102,8 +102,7 @@ impl Requests {
         // Only the entries of earlier leaders can be a fork, so one look at the commit position is enough.
         let committed = self.committed();
         let fork = self.fork.clone();
-        let group = self.log.id();
-        if first.as_ref().is_some_and(|request| fork.rejects(group, committed, log_ids(request), answers)) {
+        if first.as_ref().is_some_and(|request| fork.rejects(committed, log_ids(request), answers)) {
             return;
         }
 
@@ -131,7 +130,7 @@ impl Requests {
                 Some(request) => request,
                 None => requests.recv().await?,
             };
-            if fork.rejects(group, committed, log_ids(&request), &answers) {
+            if fork.rejects(committed, log_ids(&request), &answers) {
                 return None;
             }
             // Heartbeats go on: they take next to nothing.
@@ -266,7 +265,7 @@ impl RequestHandler for Requests {
                 answers.fail(code::DISK_HANGS, HANGS);
                 return;
             }
-            if self.fork.rejects(self.log.id(), self.committed(), begin.last_log_id, &answers) {
+            if self.fork.rejects(self.committed(), begin.last_log_id, &answers) {
                 return;
             }
             self.unless_disk_hangs(SNAPSHOT_GRACE, &answers, self.snapshots.receive(begin, frames, answers.clone()))

@@ -10,7 +10,9 @@ use super::connection::Connection;
 use super::dial::peer_in;
 use super::driver::NewConnection;
 use super::handshake::{self, Credentials, Dialler, HandshakeError, Hello, Refusal};
+use super::runs::WENT_BACK;
 use super::shared::{Security, Shared};
+use crate::runtime::Instant;
 use crate::stream::{self, Binding, Stream};
 use crate::throttle::Throttle;
 use crate::unauthenticated::Unauthenticated;
@@ -43,6 +45,7 @@ pub(super) async fn accept_loop(listener: TcpListener, shared: Arc<Shared>) {
         let (pending, replaced) = handshakes.enter(address.ip(), HANDSHAKES);
         let shared = shared.clone();
         crate::runtime::spawn(async move {
+            let began = Instant::now();
             let greeted = tokio::select! {
                 biased;
                 greeted = greet(stream, address, &shared) => greeted,
@@ -53,7 +56,7 @@ pub(super) async fn accept_loop(listener: TcpListener, shared: Arc<Shared>) {
             };
             drop(pending);
             if let Some((dialler, stream)) = greeted {
-                welcome(dialler, stream, address, &shared).await;
+                welcome(dialler, stream, address, began, &shared).await;
             }
         });
     }
@@ -99,7 +102,7 @@ async fn authenticate(stream: TcpStream, security: &Security) -> Result<(Dialler
 }
 
 /// Decides about a dialler that has proven that it knows the secret, and answers it.
-async fn welcome(dialler: Dialler, mut stream: Stream, address: SocketAddr, shared: &Arc<Shared>) {
+async fn welcome(dialler: Dialler, mut stream: Stream, address: SocketAddr, began: Instant, shared: &Arc<Shared>) {
     let me = shared.directory.me();
     let hello = &dialler.hello;
     let mut taken = shared.directory.judge(hello);
@@ -110,6 +113,9 @@ async fn welcome(dialler: Dialler, mut stream: Stream, address: SocketAddr, shar
     {
         let _ = tokio::time::timeout(CROSSING, peer.has_dialled()).await;
         taken = shared.directory.judge(hello);
+    }
+    if taken.is_ok() && !shared.runs.admits(&hello.remote, began) {
+        taken = Err((Refusal::WentBack, format!("member {} {WENT_BACK}: replace it", hello.from)));
     }
     let taken = taken.and_then(|()| accept(shared, hello));
     let refused = taken.as_ref().err().map(|(refusal, reason)| (*refusal, &reason[..]));

@@ -11,6 +11,7 @@ use super::connection::Connection;
 use super::driver::NewConnection;
 use super::handshake::{self, Credentials, HandshakeError, Hello, Refusal, Remote};
 use super::peer::{FIRST_PAUSE, Peer};
+use super::runs::WENT_BACK;
 use super::shared::Shared;
 use crate::runtime::Instant;
 use crate::stream::{self, Binding, Stream};
@@ -74,6 +75,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Arc<Shared>) {
 async fn dial(peer: &Peer, shared: &Shared, address: &str) -> Result<(Stream, Remote), HandshakeError> {
     let me = shared.directory.me();
     let to = shared.directory.incarnation_of(peer.id);
+    let began = Instant::now();
     // Before anything else: what it accepts from here on crosses this dial.
     let hello = Hello::new(me, shared.run_id, peer.id, to, shared.last_accepted(peer.id));
     #[cfg(madsim)]
@@ -95,7 +97,13 @@ async fn dial(peer: &Peer, shared: &Shared, address: &str) -> Result<(Stream, Re
     if matches!(stream, Stream::Tls(_)) && matches!(remote, Err(HandshakeError::Io(_))) {
         peer.dials_plain.store(true, SeqCst);
     }
-    Ok((stream, remote?))
+
+    // The peer learns the reason when it dials.
+    let remote = remote?;
+    if !shared.runs.admits(&remote, began) {
+        return Err(HandshakeError::Protocol(format!("it {WENT_BACK}")));
+    }
+    Ok((stream, remote))
 }
 
 /// Records why there is no connection, logs a new reason, and sets the pause before the next attempt.

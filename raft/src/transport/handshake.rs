@@ -35,13 +35,17 @@ const VERSION: u16 = 4;
 /// The second half of a run id, apart from its last byte, which is the revision. Builds before revision 1 have random
 /// bytes there.
 const REVISION_MARK: u64 = u64::from_be_bytes(*b"QRMPrev\0");
-const REVISION: u8 = SHORT_PROMISES;
+const REVISION: u8 = COUNTED_STARTS;
 /// From this revision on, long frames may arrive in fragments.
 pub(super) const FRAGMENTS: u8 = 1;
 /// From this revision on, the answer to an append request may end with the follower's terms.
 pub(super) const PROMISES: u8 = 2;
 /// From this revision on, a leader renews a short lease, and ends its lease before it votes.
 pub(super) const SHORT_PROMISES: u8 = 3;
+/// From this revision on, a run id begins with the count of the member's starts, or with 0 (`runs.rs`).
+const COUNTED_STARTS: u8 = 4;
+/// The position of that count in a run id.
+const COUNT_SHIFT: u32 = 96;
 /// Sent in place of the version by a member that refuses connections without TLS.
 const TLS_REQUIRED: u16 = u16::MAX;
 /// The first byte of a TLS session.
@@ -79,12 +83,16 @@ pub(crate) enum Refusal {
     Busy = 7,
     /// There is a connection already, which the dialler does not know yet.
     Crossed = 8,
+    /// The dialler has started from an older copy of its data directory.
+    WentBack = 9,
 }
 
 impl Refusal {
     pub(crate) fn from_u8(n: u8) -> Option<Refusal> {
         use Refusal::*;
-        [Secret, Cluster, NotMe, Removed, Incarnation, Unknown, Busy, Crossed].into_iter().find(|r| *r as u8 == n)
+        [Secret, Cluster, NotMe, Removed, Incarnation, Unknown, Busy, Crossed, WentBack]
+            .into_iter()
+            .find(|r| *r as u8 == n)
     }
 }
 
@@ -109,16 +117,31 @@ pub(crate) struct Remote {
     pub(crate) name: u128,
 }
 
-/// Returns the id of a new run of this process.
+/// Returns the id of a new run of this process, without a count.
 pub(super) fn new_run_id() -> u128 {
-    (random_u128() << 64) | u128::from(REVISION_MARK | u64::from(REVISION))
+    with_count((random_u128() << 64) | u128::from(REVISION_MARK | u64::from(REVISION)), 0)
+}
+
+/// Returns a run id with this count of its member's starts.
+pub(super) fn with_count(run_id: u128, count: u32) -> u128 {
+    (u128::from(count) << COUNT_SHIFT) | (run_id & ((1 << COUNT_SHIFT) - 1))
+}
+
+/// Returns the count in a run id, if it has one.
+pub(super) fn start_count(run_id: u128) -> Option<u32> {
+    let count = (run_id >> COUNT_SHIFT) as u32;
+    (revision_of(run_id) >= COUNTED_STARTS && count > 0).then_some(count)
+}
+
+fn revision_of(run_id: u128) -> u8 {
+    let [mark @ .., revision] = run_id.to_be_bytes();
+    if mark.ends_with(&REVISION_MARK.to_be_bytes()[..7]) { revision } else { 0 }
 }
 
 impl Remote {
     /// Returns the revision of the protocol that the other side supports.
     pub(super) fn revision(&self) -> u8 {
-        let [mark @ .., revision] = self.run_id.to_be_bytes();
-        if mark.ends_with(&REVISION_MARK.to_be_bytes()[..7]) { revision } else { 0 }
+        revision_of(self.run_id)
     }
 }
 

@@ -6,7 +6,7 @@
 //!
 //! `peer` has the rules by which two nodes that dial each other end up with one connection, `connection` the requests
 //! of this side, `requests` those of the other side, and `lanes` the order in which frames leave. `relay` carries calls
-//! around a broken link, and `suspicion` guesses which peers are gone.
+//! around a broken link, `suspicion` guesses which peers are gone, and `runs` finds those whose disks went back.
 
 mod accept;
 mod arrivals;
@@ -24,6 +24,7 @@ mod parts;
 mod peer;
 mod relay;
 mod requests;
+mod runs;
 mod shared;
 mod suspicion;
 #[cfg(test)]
@@ -49,6 +50,7 @@ pub(crate) use self::handler::{Answers, Election, RequestHandler};
 pub(crate) use self::handshake::Refusal;
 pub(crate) use self::lanes::Lane;
 use self::peer::Peer;
+pub(crate) use self::runs::{Runs, WENT_BACK};
 pub(crate) use self::shared::Security;
 use self::shared::{OnRefused, Shared};
 use crate::api::{AnswerSize, Pieces, Service, ServiceId};
@@ -129,13 +131,14 @@ pub(crate) struct Transport {
 impl Transport {
     pub(crate) async fn listen(
         directory: Directory,
+        runs: Arc<Runs>,
         listen: &str,
         security: Security,
         frame_limit: usize,
     ) -> io::Result<Self> {
         let listener = TcpListener::bind(listen).await?;
         let local = listener.local_addr()?;
-        let shared = Arc::new(Shared::new(directory, security, frame_limit));
+        let shared = Arc::new(Shared::new(directory, runs, security, frame_limit));
         spawn(accept::accept_loop(listener, shared.clone()));
         let transport = Self { shared, local };
         let shared = Arc::downgrade(&transport.shared);

@@ -11,8 +11,9 @@ use tokio::sync::Notify;
 
 use super::directory::Directory;
 use super::handler::RequestHandler;
-use super::handshake::{Refusal, new_run_id};
+use super::handshake::Refusal;
 use super::peer::Peer;
+use super::runs::Runs;
 use crate::api::{Service, ServiceId};
 use crate::apply_threads::ApplyThreads;
 use crate::runtime::{Instant, Spawner};
@@ -49,6 +50,7 @@ pub(crate) struct Shared {
     pub(super) answer_fits: OnceLock<Box<dyn Fn(usize) -> bool + Send + Sync>>,
     /// Identifies this run of the process.
     pub(super) run_id: u128,
+    pub(super) runs: Arc<Runs>,
     /// The runtime on which connections run.
     pub(super) home: Spawner,
     /// While these work, that runtime answers no call itself.
@@ -78,13 +80,14 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(directory: Directory, security: Security, frame_limit: usize) -> Self {
+    pub(super) fn new(directory: Directory, runs: Arc<Runs>, security: Security, frame_limit: usize) -> Self {
         Self {
             directory,
             security,
             frame_limit,
             answer_fits: OnceLock::new(),
-            run_id: new_run_id(),
+            run_id: runs.own_id(),
+            runs,
             home: Spawner::current(),
             apply_threads: Arc::default(),
             groups: Mutex::default(),
@@ -115,6 +118,10 @@ impl Shared {
 
     /// Reports that a peer refuses this member.
     pub(super) fn refused(&self, by: MemberId, refusal: Refusal, reason: &str) {
+        if refusal == Refusal::WentBack {
+            let runs = self.runs.clone();
+            self.home.spawn(async move { runs.note_own_return().await });
+        }
         for hook in self.on_refused.lock().iter() {
             hook(by, refusal, reason);
         }

@@ -51,7 +51,15 @@ fn member(id: MemberId, peer: impl ToString) -> Member {
 
 async fn node(id: MemberId, name: &'static str) -> Transport {
     let security = Security { secret: "s".into(), filter: None, tls: None };
-    let node = Transport::listen(Directory::new(identity(id)), "127.0.0.1:0", security, 8 << 20).await.unwrap();
+    let node = Transport::listen(
+        Directory::new(identity(id)),
+        Arc::new(Runs::uncounted(Uuid::nil())),
+        "127.0.0.1:0",
+        security,
+        8 << 20,
+    )
+    .await
+    .unwrap();
     node.serve(7, Arc::new(Echo(name)));
     node
 }

@@ -92,6 +92,8 @@ fn a_follower_that_lost_unsynced_entries_catches_up() {
     load.wait_progress(200);
     cluster.wait_caught_up();
     cluster.members[follower].kill();
+    // The count of the starts is synced, so a power failure would keep it.
+    fs::copy(dir.join("runs"), before.join("runs")).unwrap();
     fs::remove_dir_all(&dir).unwrap();
     fs::rename(&before, &dir).unwrap();
     cluster.members[follower].start();

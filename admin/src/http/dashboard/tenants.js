@@ -17,6 +17,7 @@ const TROUBLES = {
   replica_down: 'replica down',
   replica_damaged: 'replica damaged',
   replicas_differ: 'replicas differ',
+  writes_lost: 'writes lost',
   read_replicas: 'read replica missing',
   witness_log: 'witness log grows',
   witness_full: 'witness log full',

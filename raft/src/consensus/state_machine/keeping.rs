@@ -1,4 +1,4 @@
-//! Keeps the states that comparisons call into question. `evidence.rs` writes the files.
+//! Keeps the states that comparisons call into question, and those with lost writes. `evidence.rs` writes the files.
 //!
 //! Invariant: a replica that has given up its state for a digest holds that state in memory, and keeps its checkpoint,
 //! until the state is in a file. If the process ends before, the next start builds the state from the checkpoint and
@@ -11,16 +11,25 @@ use std::path::PathBuf;
 use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::space::Leave;
 
-use super::StateMachineAdapter;
 use super::damage::is_damaged_state;
+use super::{RaftHandle, StateMachineAdapter};
 use crate::api::MemoryLimit;
-use crate::consensus::evidence::{Evidence, Exhibit, KeepError};
+use crate::consensus::evidence::{Evidence, Exhibit, KeepError, Occasion};
 use crate::runtime::blocking;
 
 impl StateMachineAdapter {
     /// Sets where this replica keeps its states.
     pub(crate) fn keep_states_in(&self, evidence: Evidence) {
+        evidence.lost_writes().into_iter().for_each(|file| self.integrity().note_lost_writes(file));
         let _ = self.shared.evidence.set(evidence);
+    }
+
+    /// Returns the state between two entries, unless it is damaged.
+    pub(crate) async fn present_state(&self, raft: &RaftHandle) -> Option<Exhibit> {
+        let trust = self.integrity().trust();
+        let snapshot = raft.get_snapshot().await.ok().flatten()?;
+        let exhibit = Exhibit { last: snapshot.meta.last_log_id?, view: snapshot.snapshot.view? };
+        self.integrity().holds(trust).then_some(exhibit)
     }
 
     /// Holds on to the state that is about to be dropped, if it was given up for its digest. Call this between two
@@ -66,7 +75,7 @@ impl StateMachineAdapter {
         let Some(exhibit) = self.shared.given_up.lock().clone() else { return Ok(()) };
 
         // The repair waits for this file, and may be what frees a full disk.
-        match self.keep(exhibit, Leave::LastBytes).await {
+        match self.keep(exhibit, Occasion::Difference, Leave::LastBytes).await {
             Ok(path) => {
                 let health = self.shared.health.get().expect("invariant: only a running replica gives up its state");
                 health.note_kept(&path).await;
@@ -94,12 +103,26 @@ impl StateMachineAdapter {
         let _one = self.shared.keeping.lock().await;
         // The view keeps the data that entries replace meanwhile.
         let _relief = self.memory_limit().map(MemoryLimit::begin_relief);
-        self.keep(exhibit, Leave::Margin).await
+        self.keep(exhibit, Occasion::Difference, Leave::Margin).await
     }
 
-    async fn keep(&self, exhibit: Exhibit, leave: Leave) -> Result<PathBuf, KeepError> {
+    /// Writes a state with acknowledged writes that the group has lost.
+    pub(crate) async fn keep_lost_writes(&self, exhibit: Exhibit) -> Result<(), KeepError> {
+        let _one = self.shared.keeping.lock().await;
+        let file = self.keep(exhibit, Occasion::LostWrites, Leave::LastBytes).await?;
+        self.integrity().note_lost_writes(file);
+        Ok(())
+    }
+
+    /// Returns whether [`Self::keep_lost_writes`] has written the state after this entry, maybe before a restart.
+    pub(crate) fn has_kept_lost_writes(&self, index: u64) -> bool {
+        let stem = Occasion::LostWrites.stem(self.checkpoints().group, index);
+        self.integrity().status().lost_writes.iter().any(|file| file.file_stem().is_some_and(|name| *name == *stem))
+    }
+
+    async fn keep(&self, exhibit: Exhibit, occasion: Occasion, leave: Leave) -> Result<PathBuf, KeepError> {
         let evidence = self.shared.evidence.get().ok_or_else(|| io::Error::other("the replica is still starting"))?;
-        let path = evidence.keep(exhibit, leave).await?;
+        let path = evidence.keep(exhibit, occasion, leave).await?;
 
         tracing::warn!(
             group = evidence.group,

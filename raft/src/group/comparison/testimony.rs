@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::answer::Answer;
 use crate::codec::comparison::{ComparisonRequest, Digest, Standing, Testimony, Verdict, hex};
 use crate::consensus::digests::DigestAt;
-use crate::consensus::evidence::{Exhibit, KeepError};
+use crate::consensus::evidence::KeepError;
 use crate::group::messages::outcome;
 use crate::group::replica::Replica;
 use crate::integrity::DisputedFile;
@@ -102,13 +102,7 @@ impl Replica {
     /// Writes the present state to a file. A removal of this replica waits for that.
     async fn keep_disputed_state(self: Arc<Self>) {
         let machine = &self.consensus.machine;
-        let trust = machine.integrity().trust();
-        let snapshot = self.consensus.raft.get_snapshot().await.ok().flatten();
-        let exhibit = snapshot.and_then(|snapshot| {
-            let last = snapshot.meta.last_log_id?;
-            Some(Exhibit { last, view: snapshot.snapshot.view? })
-        });
-        let Some(exhibit) = exhibit.filter(|_| machine.integrity().holds(trust)) else {
+        let Some(exhibit) = machine.present_state(&self.consensus.raft).await else {
             return machine.integrity().end_keeping(DisputedFile::Unkept);
         };
 
