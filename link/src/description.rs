@@ -6,6 +6,8 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{Link, slot_of};
 use serde::{Deserialize, Serialize};
 
+use crate::event_rules::EventRules;
+
 /// The number of slots in a Redis Cluster.
 pub(crate) const SLOTS: u64 = 16384;
 
@@ -29,6 +31,9 @@ pub(crate) struct Description {
     pub(crate) scan_rate: Option<u32>,
     /// The shards of the source, in the order of [`Link::positions`].
     pub(crate) shards: Vec<SourceShard>,
+    /// The rules of the source's event streams, as the link has last read them.
+    #[serde(skip_serializing_if = "EventRules::is_empty")]
+    pub(crate) event_rules: EventRules,
 }
 
 impl Description {

@@ -82,6 +82,17 @@ impl KeyRead {
     }
 }
 
+/// Runs one command on a key.
+pub(crate) async fn ask_for_key(connection: &mut Connection, call: &[Vec<u8>], access: Access) -> Result<Reply> {
+    let mut commands = Vec::new();
+    if access == Access::Asking {
+        put_command(&mut commands, &[b"ASKING"]);
+    }
+    put_command(&mut commands, &Vec::from_iter(call.iter().map(Vec::as_slice)));
+    connection.send(&commands).await?;
+    next_reply(connection, access).await
+}
+
 /// Waits for the reply to the next command, after that to its ASKING.
 async fn next_reply(connection: &mut Connection, access: Access) -> Result<Reply> {
     if access == Access::Asking

@@ -19,6 +19,7 @@
 //! | `description`, [`state`], `writer` | the link's replicated state, and the units that change it |
 //! | `source`, `refusal` | finding the nodes of a source, and whether they accept a replica |
 //! | `lacking_commands` | the warnings about a source's commands that Quorate lacks |
+//! | `bloom_settings`, `event_rules` | what the tenant needs of the source, although its stream lacks it |
 //! | `cluster` | the masters of a Redis Cluster, and keys that move between them |
 //! | [`follow`] | the leader's task that acts as a replica |
 //! | `scan`, `notifications` | what that task does if the source refuses replicas |
@@ -34,11 +35,13 @@
 //! | [`site_verify`] | the comparison of sites |
 
 pub mod address;
+mod bloom_settings;
 mod cluster;
 mod connection;
 mod credentials;
 mod description;
 mod error;
+mod event_rules;
 pub mod follow;
 pub mod import;
 pub mod input;

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_testkit::ports::PortBlock;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, TIMEOUT, Value, cli, http, wait_until};
 
 use crate::clusters::Source;
 use crate::pair::BINARY;
@@ -258,6 +258,71 @@ fn a_link_stops_rather_than_lose_data() {
     quorate(&group, "follow resume").unwrap();
     wait_for_status(&group, "following");
     assert_eq!(conn.cmd("DBSIZE").unwrap(), Value::Int(0));
+}
+
+#[test]
+fn a_comparison_finds_one_wrong_element_in_values_above_64_mb() {
+    let group = sharded(1, 2, "--appendfsync no");
+    let redis = RedisServer::start(&mut PortBlock::take(), &SOURCE);
+    let mut source = redis.conn();
+    follow(&group, &format!("redis://{}", redis.addr));
+
+    let elements =
+        ["APPEND string #", "RPUSH list #", "HSET hash # v", "SADD set #", "ZADD zset 0.1 #", "XADD stream * f #"];
+    let element = |number: usize| format!("{number:03}{}", "x".repeat(700_000));
+    for line in elements {
+        (0..100).for_each(|number| run(&mut source, &[&line.replace('#', &element(number))]));
+    }
+    let said = quorate(&group, "follow verify").unwrap();
+    assert!(said.contains("6 keys: 0 differ, 0 kept") && !said.contains("length"), "{said}");
+
+    // These writes do not reach the replicas, and change no length.
+    let script = "redis.set_repl(redis.REPL_NONE) redis.call('setrange', 'string', 60000000, 'y') \
+        redis.call('lset', 'list', 99, 'y') redis.call('hset', 'hash', ARGV[1], 'y') \
+        redis.call('spop', 'set') redis.call('sadd', 'set', 'y') redis.call('zadd', 'zset', 0.2, ARGV[1]) \
+        redis.call('xadd', 'stream', 'MAXLEN', 100, '*', 'f', 'y')";
+    assert_eq!(source.call(&["EVAL", script, "0", &element(50)]).unwrap(), Value::Null);
+    let said = quorate(&group, "follow verify").unwrap_err();
+    assert!(said.contains("6 keys: 6 differ"), "{said}");
+}
+
+#[test]
+fn the_viewer_token_does_not_see_the_key_at_which_a_link_has_stopped() {
+    let options = ClusterOptions::new(BINARY).members(1).admin_token("admin");
+    let group = Cluster::start(options.args("--viewer-token look"));
+    let member = &group.members[0];
+    let redis = RedisServer::start(&mut PortBlock::take(), &SOURCE);
+    cli::run(member, &format!("follow start redis://{}", redis.addr));
+    wait_until("it follows", || cli::run(member, "follow status").find("following"));
+
+    run(&mut member.conn(), &["CONFIG SET proto-max-bulk-len 4mb"]);
+    run(&mut redis.conn(), &["SETRANGE private 5000000 x"]);
+    wait_until("an administrator sees the key", || member.ask("/v1/link").unwrap().body.find("private"));
+    for path in ["/metrics", "/v1/link", "/v1/status", "/v1/overview", "/v1/overview?tenant=default", "/v1/tenants"] {
+        let answer = http::request(member.admin, "GET", path, None, &[("Authorization", "Bearer look")], TIMEOUT);
+        let body = answer.unwrap().body;
+        assert!(!body.contains("private"), "{path}: {body}");
+    }
+}
+
+#[test]
+fn a_promoted_source_rejects_writes_after_its_restart_or_the_command_says_otherwise() {
+    let mut ports = PortBlock::take();
+    let without_file = RedisServer::start(&mut ports, &SOURCE);
+    let mut with_file = RedisServer::start_with_file(&mut ports);
+    let promote = |source: &RedisServer| {
+        let group = group(1, "");
+        follow(&group, &format!("redis://{}", source.addr));
+        quorate(&group, "follow promote").unwrap()
+    };
+
+    assert!(promote(&without_file).contains("accepts writes again once it restarts"));
+    assert!(!promote(&with_file).contains("accepts writes again once it restarts"));
+    with_file.restart(&[]);
+    let write = || Conn::open(with_file.addr).ok()?.cmd("SET k v").ok();
+    let is_loading = |reply: &Value| reply.error().is_some_and(|error| error.starts_with("LOADING"));
+    let reply = wait_until("it has loaded", || write().filter(|reply| !is_loading(reply)));
+    assert!(reply.error().is_some_and(|error| error.starts_with("NOREPLICAS")), "{reply:?}");
 }
 
 #[test]

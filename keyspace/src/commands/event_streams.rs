@@ -101,9 +101,14 @@ fn check_access(user: Option<&StoredUser>, args: &Args<'_>, rule: &Rule) -> Resu
     user.definition.check_event_rule(rule.db, &request, &rule.stream, &rule.prefixes)
 }
 
+/// Whether a call is one of CREATE.
+pub(crate) fn creates_rule(call: &[&[u8]]) -> bool {
+    matches!(*call, [name, subcommand, ..] if is(name, "eventstream") && is(subcommand, "create"))
+}
+
 /// The stream of a call of CREATE. `None` for any other call, and for one that is invalid or forbidden.
 pub(crate) fn stream_to_create(user: Option<&StoredUser>, db: u16, call: &[&[u8]]) -> Option<Vec<u8>> {
-    if !matches!(*call, [name, subcommand, ..] if is(name, "eventstream") && is(subcommand, "create")) {
+    if !creates_rule(call) {
         return None;
     }
 

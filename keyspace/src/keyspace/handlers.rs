@@ -16,6 +16,7 @@ use crate::base::level;
 use crate::base::read_keys::ReadKeys;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
+use crate::commands::event_streams::creates_rule;
 use crate::cx::read_replies::Blocking;
 use crate::cx::{ReadCx, WriteCx};
 use crate::scripts::End;
@@ -154,6 +155,7 @@ impl KeyspaceState {
         if let Some(refusal) = self.read_only()
             && !self.may_write_while_read_only()
             && changes_data(command)
+            && !self.prepares_promotion(args.all())
         {
             return Err(refusal);
         }
@@ -201,6 +203,12 @@ impl KeyspaceState {
     #[inline]
     fn may_write_while_read_only(&self) -> bool {
         self.in_link || (self.puts_back && self.sites.is_some())
+    }
+
+    /// Whether a call gives a rule to a tenant that follows a source. Keys expire as soon as the link ends, so their
+    /// events need the rule before that.
+    fn prepares_promotion(&self, call: &[&[u8]]) -> bool {
+        self.follows() && self.level >= level::RULES_ON_COPIES && creates_rule(call)
     }
 
     /// Runs a command that only reads, or skips it if nothing needs its result.

@@ -35,6 +35,11 @@ impl Reply {
         })
     }
 
+    /// Decodes a whole reply.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
+        Self::of(parse_reply(bytes).ok()??.0)
+    }
+
     /// Returns the bytes of a string or a number, and none for any other reply.
     pub(crate) fn bytes(&self) -> &[u8] {
         if let Self::Text(bytes) = self { bytes } else { &[] }
@@ -78,8 +83,7 @@ pub(super) async fn read_reply(input: &mut Input<impl Source>) -> Result<Reply> 
         input.peek(input.buffer.len() + 1).await?;
     };
 
-    let decoded = parse_reply(&input.take(length).await?).ok().flatten();
-    decoded.and_then(|(reply, _)| Reply::of(reply)).ok_or_else(not_resp)
+    Reply::decode(&input.take(length).await?).ok_or_else(not_resp)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use quorate_keyspace::Dialect;
 use tokio::time::sleep;
 
 use super::replica::Replica;
@@ -10,6 +11,7 @@ use super::streams::apply_streams;
 use crate::address::Credentials;
 use crate::description::{Description, SourceShard, have_same_slots};
 use crate::error::{Error, Result};
+use crate::event_rules::EventRules;
 use crate::links::Links;
 use crate::scan;
 use crate::source::discover;
@@ -18,6 +20,8 @@ use crate::writer::Writer;
 /// Interval at which the link checks whether other nodes serve the source. The replication stream does not announce
 /// that.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
+/// Interval at which the link reads the rules of the source's event streams, which that stream lacks too.
+const RULES_EVERY: Duration = Duration::from_secs(5);
 /// A source that is not a cluster is checked only after this time without even a PING.
 const QUIET_MS: u64 = 12_000;
 
@@ -42,10 +46,23 @@ pub(super) async fn follow_source(links: &Links) -> Result<Infallible> {
     let streams = replica.synchronize().await?;
 
     let Replica { mut writer, link, description, .. } = replica;
+    let has_event_streams = streams[0].dialect == Dialect::Quorate;
     tokio::select! {
         biased;
         ended = apply_streams(&mut writer, link, streams, topology.guards(&credentials)) => ended,
         changed = watch_nodes(links, &description, &credentials) => changed,
+        changed = watch_event_rules(&description, &credentials), if has_event_streams => changed,
+    }
+}
+
+/// Fails once the source has other rules of event streams. The next attempt stores those.
+async fn watch_event_rules(description: &Description, credentials: &Credentials) -> Result<Infallible> {
+    loop {
+        sleep(RULES_EVERY).await;
+        let rules = EventRules::read(description.shards[0].address(), credentials).await;
+        if rules.is_ok_and(|rules| rules != description.event_rules) {
+            return Err(Error::Temporary("the source has other rules of event streams now".into()));
+        }
     }
 }
 

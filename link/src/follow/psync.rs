@@ -3,6 +3,7 @@
 use quorate_keyspace::Dialect;
 
 use crate::address::Credentials;
+use crate::bloom_settings;
 use crate::connection::{Connection, Info, Node, Reply, greet};
 use crate::description::SourceShard;
 use crate::error::{Error, Result, shown};
@@ -37,6 +38,9 @@ pub(super) async fn psync(
 ) -> Result<ShardStream> {
     let Node { mut connection, info } = greet(shard.address(), credentials).await?;
     check_history(shard, &info)?;
+    if nth == 0 {
+        bloom_settings::copy(&mut connection, &links.router, &links.tenant.settings).await?;
+    }
     announce_capabilities(&mut connection, shard, &info).await?;
     let Accepted { history, snapshot_offset } = request_stream(&mut connection, &shard.history, offset).await?;
 

@@ -5,13 +5,14 @@
 
 use futures_util::future::try_join_all;
 use quorate_keyspace::base::resp::put_command;
-use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
+use quorate_keyspace::{Dialect, Link, LinkPosition, LinkStep, level};
 
 use super::psync::{ShardStream, psync};
 use crate::address::Credentials;
 use crate::cluster::Topology;
 use crate::description::Description;
 use crate::error::{Error, Result};
+use crate::event_rules::EventRules;
 use crate::input::Sink;
 use crate::links::{FollowStatus, Links};
 use crate::rdb::{self, Options, Summary};
@@ -47,6 +48,13 @@ impl Replica<'_> {
         let mut streams = self.connect(start).await?;
         let spools = streams.iter().map(|stream| stream.input.source.progress.clone()).collect();
         *self.links.follow_status.lock() = FollowStatus { spools, ..FollowStatus::default() };
+
+        // A member without a majority lists no rules, but still has changes to send.
+        if streams[0].dialect == Dialect::Quorate
+            && let Ok(rules) = EventRules::read(self.description.shards[0].address(), self.credentials).await
+        {
+            self.description.event_rules = rules;
+        }
 
         let has_snapshots = count_snapshots(&streams) > 0;
         if has_snapshots {

@@ -10,10 +10,12 @@ use serde::{Deserialize, Serialize};
 use super::view::LinkView;
 use super::{Links, already_linked};
 use crate::address::{Credentials, host_of};
+use crate::bloom_settings;
 use crate::connection::{GROUP_ID_CHARS, Info, Node, greet};
 use crate::credentials::StoredCredentials;
 use crate::description::{Description, SourceShard};
 use crate::error::{Error, Result};
+use crate::event_rules::EventRules;
 use crate::lacking_commands::warn_of_lacking_commands;
 use crate::notifications::check_scan;
 use crate::refusal::check_replication;
@@ -156,7 +158,18 @@ impl Links {
     /// # Errors
     /// If there is no link.
     pub async fn cancel(&self) -> Result<LinkView> {
-        let (link, view) = self.link().zip(self.view()).ok_or_else(|| Error::Fatal("the tenant has no link".into()))?;
+        self.end(None).await
+    }
+
+    /// Like [`Links::cancel`]. The tenant gets these rules of event streams, or else those that the link has last read.
+    pub(crate) async fn end(&self, latest_rules: Option<EventRules>) -> Result<LinkView> {
+        let no_link = || Error::Fatal("the tenant has no link".into());
+        let (link, mut view) = self.link().zip(self.view()).ok_or_else(no_link)?;
+        if link.has_loaded {
+            let rules = latest_rules.unwrap_or_else(|| Description::of(&link).event_rules);
+            view.warnings.extend(rules.create(&self.router).await?);
+        }
+
         Writer::of(&self.router, &link).attempt(&LinkStep::End).await?;
         tracing::info!(sources = ?view.sources, "removed the link");
         Ok(view)
@@ -179,7 +192,7 @@ impl Links {
         let credentials = credentials.for_sources(&sources);
         let topology = discover(&only_given, &credentials).await?;
         let first_address = topology.shards[0].address();
-        let Node { info, .. } = greet(first_address, &credentials).await?;
+        let Node { info, mut connection } = greet(first_address, &credentials).await?;
 
         let mut warnings = Vec::new();
         if description.scans() {
@@ -191,6 +204,7 @@ impl Links {
                 warnings.extend(backlog_warning(first_address, &info));
             }
             check_replicable(&topology.shards, &credentials).await?;
+            warnings.extend(bloom_settings::warning(&mut connection).await);
 
             for warning in warn_of_lacking_commands(&topology.shards, &credentials).await {
                 tracing::warn!("{warning}");

@@ -128,7 +128,11 @@ impl Links {
             offsets,
             lag_bytes: status.spools.iter().map(|spool| spool.waiting_bytes.load(Relaxed)).sum(),
             age_ms: self.primary.engine().now_ms().saturating_sub(link.changed_ms),
-            warnings: Vec::from_iter(scan.map(|_| SCAN_WARNING.to_owned())),
+            warnings: scan
+                .map(|_| SCAN_WARNING.to_owned())
+                .into_iter()
+                .chain(description.event_rules.warning())
+                .collect(),
             scan,
         })
     }

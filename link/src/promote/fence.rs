@@ -21,7 +21,7 @@ pub(super) type SilentNodes = BTreeMap<String, String>;
 #[derive(Default)]
 pub(super) struct Fences {
     fences: Vec<Fence>,
-    /// One for each replica that could not be fenced.
+    /// One for each replica that could not be fenced, and for each fence that a restart would lift.
     pub(super) warnings: Vec<String>,
 }
 
@@ -57,13 +57,28 @@ impl Fences {
             fenced_servers.push(server);
 
             // The fence is listed first, so that it is lifted even if only some of its settings were changed.
-            let fence = self.fences.push_mut(Fence { connection, lifting_values: Vec::new() });
+            let lifetime = if info.is_quorate() { Lifetime::Stored } else { Lifetime::UntilRestart };
+            let fence = self.fences.push_mut(Fence { connection, lifting_values: Vec::new(), lifetime });
             fence.set(if info.is_quorate() { QUORATE_FENCE } else { REDIS_FENCE }).await?;
             if is_master {
                 fence.check_rejects_writes(shard).await?;
             }
         }
         Ok(())
+    }
+
+    /// Writes the fences into the files of the nodes. Otherwise a node would accept writes again after a restart.
+    pub(super) async fn make_lasting(&mut self) {
+        for fence in self.fences.iter_mut().filter(|fence| fence.lifetime == Lifetime::UntilRestart) {
+            match fence.connection.call(&["CONFIG", "REWRITE"]).await {
+                Ok(_) => fence.lifetime = Lifetime::Rewritten,
+                Err(error) => self.warnings.push(format!(
+                    "{error}; so {} accepts writes again once it restarts: stop it, or start it with \
+                     --min-replicas-to-write 1000",
+                    fence.connection.address
+                )),
+            }
+        }
     }
 
     /// Lifts all fences. Returns the end of an error message with a clause for each node that stays fenced.
@@ -89,6 +104,17 @@ struct Fence {
     connection: Connection,
     /// The changed settings, each with the value that lifts the fence.
     lifting_values: Vec<(&'static str, String)>,
+    lifetime: Lifetime,
+}
+
+/// Whether a fence outlasts a restart of its node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lifetime {
+    UntilRestart,
+    /// It is in the node's configuration file.
+    Rewritten,
+    /// It is replicated state of Quorate.
+    Stored,
 }
 
 impl Fence {
@@ -114,7 +140,8 @@ impl Fence {
     }
 
     fn lifting_commands(&self) -> Vec<String> {
-        self.lifting_values.iter().map(|(name, value)| format!("CONFIG SET {name} {value}")).collect()
+        let settings = self.lifting_values.iter().map(|(name, value)| format!("CONFIG SET {name} {value}"));
+        settings.chain((self.lifetime == Lifetime::Rewritten).then(|| "CONFIG REWRITE".to_owned())).collect()
     }
 
     async fn lift(&mut self) -> Result<()> {

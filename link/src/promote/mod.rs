@@ -3,7 +3,7 @@
 //! 1. The link catches up while the source still accepts writes.
 //! 2. It *fences* the source, so that all its nodes reject writes (`fence.rs`).
 //! 3. It waits for the last writes, and checks that the same masters still hold all keys.
-//! 4. The link is removed, and the tenant accepts writes.
+//! 4. The link is removed, and the tenant accepts writes. The nodes write their fences into their files.
 //!
 //! If step 2 or 3 fails, the fences are lifted, and the link goes on following. If step 4 fails, the fences stay.
 
@@ -21,6 +21,7 @@ use crate::cluster::Topology;
 use crate::connection::{Node, Reply, StreamPosition, greet};
 use crate::description::{Description, SourceShard, have_same_slots};
 use crate::error::{Error, Result};
+use crate::event_rules::EventRules;
 use crate::links::{LinkView, Links, ScanGoal};
 use crate::notifications::subscribe;
 use crate::source::discover;
@@ -45,7 +46,7 @@ pub struct Promoted {
     pub link: LinkView,
     /// The nodes that reject writes now, each with the command that lifts that.
     pub fenced: Vec<(String, Vec<String>)>,
-    /// Replicas that could not be fenced, with the reason.
+    /// Replicas that could not be fenced, nodes whose fence a restart would lift, and missing rules of event streams.
     pub warnings: Vec<String>,
     /// For a link that scans: the keys that differed in its last comparison, and were copied again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -67,21 +68,28 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
 
     let mut fences = Fences::default();
     let mut repaired_keys = None;
+    let mut event_rules = None;
     if !how.force {
         let credentials = links.credentials_of(&link).await?;
         let cut_over = CutOver { links, how, credentials, description: Description::of(&link) };
+        event_rules = cut_over.read_event_rules().await;
         match cut_over.drain_source(&mut fences).await {
             Ok(repaired) => repaired_keys = repaired,
             Err(error) => return Err(give_up(links, &mut fences, &error).await),
         }
     }
 
-    let link = links.cancel().await.map_err(|error| {
+    let link = links.end(event_rules).await.map_err(|error| {
         Error::Temporary(format!(
             "{error}; the source may reject writes now: see 'quorate follow status', and promote again"
         ))
     })?;
-    Ok(Promoted { link, fenced: fences.lifting_commands(), warnings: fences.warnings, repaired_keys })
+    fences.make_lasting().await;
+
+    let fenced = fences.lifting_commands();
+    let of_link = link.warnings.iter().filter(|_| link.scan.is_none()).cloned();
+    let warnings = fences.warnings.into_iter().chain(of_link).collect();
+    Ok(Promoted { link, fenced, warnings, repaired_keys })
 }
 
 /// Lifts the fences after an error. Returns the error for the operator, which says what state remains.
@@ -100,6 +108,11 @@ struct CutOver<'a> {
 }
 
 impl CutOver<'_> {
+    /// The link may not have noticed the latest rules yet.
+    async fn read_event_rules(&self) -> Option<EventRules> {
+        EventRules::read(self.description.shards.first()?.address(), &self.credentials).await.ok()
+    }
+
     /// Fences the source, and waits until the link has all its writes. Returns [`Promoted::repaired_keys`].
     async fn drain_source(&self, fences: &mut Fences) -> Result<Option<u64>> {
         let topology = discover(&self.description, &self.credentials).await?;

@@ -14,11 +14,12 @@ use quorate_keyspace::keyspace::link::KeySummary;
 use quorate_keyspace::slot_of;
 
 use super::Page;
+use super::pieces::{Pieces, are_equal};
 use crate::address::Credentials;
 use crate::connection::{Connection, Node, Reply, greet_as_reader};
 use crate::description::SourceShard;
 use crate::error::{Result, shown};
-use crate::key_reads::{Access, ExpiryCommand, KeyRead, SourceKey, ValueCommand, unreadable_key};
+use crate::key_reads::{Access, ExpiryCommand, KeyRead, ValueCommand, ask_for_key, unreadable_key};
 use crate::links::Links;
 
 /// How often a suspect is compared again.
@@ -50,13 +51,9 @@ struct Suspect {
 
 impl Suspect {
     /// Records an answer of the source that differs from the copy.
-    fn record(&mut self, source: &SourceKey) {
+    fn record(&mut self, answer: impl Hash) {
         let mut hasher = DefaultHasher::new();
-        source.value.hash(&mut hasher);
-        // A remaining TTL changes by itself.
-        if source.read.expiry == ExpiryCommand::Absolute {
-            source.expiry.hash(&mut hasher);
-        }
+        answer.hash(&mut hasher);
         let answer = hasher.finish();
 
         // The first answer precedes any catching up, so a change after it does not explain a lasting difference.
@@ -172,6 +169,7 @@ impl<'a> Comparison<'a> {
         }
         self.masters[shard].send(&pipeline).await?;
 
+        let mut large = Vec::new();
         for ((key, mut suspect), copy) in take(&mut unsettled.suspects).into_iter().zip(copies) {
             let read = self.read_for(copy.as_ref(), depth);
             let access = self.access(shard, &key);
@@ -183,11 +181,53 @@ impl<'a> Comparison<'a> {
                     return Err(unreadable_key(&key, error));
                 }
                 unsettled.moved.push(key);
-            } else if source.equals(copy, &self.links.primary).await {
-                self.page.by_length += u64::from(matches!(read.value, ValueCommand::Length(_)));
+            } else if source.equals(copy.clone(), &self.links.primary).await {
+                let is_large = matches!(read.value, ValueCommand::Length(_)) && source.expiry_number().is_some();
+                large.extend(copy.filter(|_| is_large).map(|copy| (key, copy)));
             } else {
-                suspect.record(&source);
+                // A remaining TTL changes by itself.
+                let expiry = (read.expiry == ExpiryCommand::Absolute).then_some(&source.expiry);
+                suspect.record((&source.value, expiry));
                 unsettled.suspects.insert(key, suspect);
+            }
+        }
+
+        for (key, copy) in large {
+            self.compare_pieces(shard, &key, &copy).await?;
+        }
+        Ok(())
+    }
+
+    /// Compares a large value whose length and expiry are equal, up to the first piece that differs in each recheck.
+    async fn compare_pieces(&mut self, shard: usize, key: &[u8], copy: &KeySummary) -> Result<()> {
+        let Some(mut pieces) = Pieces::of(key, &copy.type_name, copy.length) else {
+            self.page.by_length += 1;
+            return Ok(());
+        };
+
+        let access = self.access(shard, key);
+        while let Some(piece) = pieces.next(&mut self.masters[shard], access).await? {
+            let mut suspect = Suspect::default();
+            loop {
+                let theirs = ask_for_key(&mut self.masters[shard], &piece, access).await?;
+                if matches!(&theirs, Reply::Error(error) if error.starts_with("ERR") || error.starts_with("NOPERM")) {
+                    // Some of these reads need Redis 6.2.
+                    self.page.by_length += 1;
+                    return Ok(());
+                }
+
+                let ours = Reply::decode(&self.links.router.read_key(self.db, &piece).await?);
+                if !theirs.is_error() && ours.is_some_and(|ours| are_equal(&piece, &ours, &theirs)) {
+                    pieces.advance(&theirs);
+                    break;
+                }
+
+                suspect.record(&theirs);
+                if suspect.differences > RECHECKS {
+                    self.report(key, &suspect);
+                    return Ok(());
+                }
+                self.catch_up().await?;
             }
         }
         Ok(())
@@ -212,7 +252,7 @@ impl<'a> Comparison<'a> {
         let value = match (copy, depth) {
             (None, _) | (_, Depth::Existence) => ValueCommand::Exists,
             (Some(copy), Depth::Values) if copy.digest.is_some() => ValueCommand::Dump,
-            // Only a huge value has no digest. DUMP would block the source for seconds.
+            // Only a huge value has no digest. Its pieces are compared afterwards.
             (Some(copy), Depth::Values) => ValueCommand::Length(length_command(&copy.type_name)),
         };
         KeyRead { value, expiry: self.expiry_command }

@@ -4,6 +4,7 @@
 //! returns. A request covers some thousand keys, and returns a [`Cursor`] for the next one.
 
 mod comparison;
+mod pieces;
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,7 @@ pub struct Page {
     pub next: Option<Cursor>,
     /// Keys of the source that were compared.
     pub keys: u64,
-    /// Keys among `keys` that were compared only by type, length and expiry, because they are large.
+    /// Large keys among `keys` that cannot be read in pieces, and were compared only by type, length and expiry.
     pub by_length: u64,
     /// Keys that differ, or that one side lacks.
     pub different: u64,

@@ -56,6 +56,20 @@ impl RedisServer {
         Self::spawn(binary.to_owned(), addr, args, dir)
     }
 
+    /// Starts a server with a configuration file, which `CONFIG REWRITE` can change.
+    ///
+    /// # Panics
+    /// As [`RedisServer::start`].
+    #[must_use]
+    pub fn start_with_file(ports: &mut PortBlock) -> RedisServer {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let addr = SocketAddr::from(([127, 0, 0, 1], ports.next_port()));
+        let file = dir.path().join("redis.conf");
+        let place = format!("bind 127.0.0.1\nport {}\ndir {}", addr.port(), dir.path().display());
+        std::fs::write(&file, format!("{place}\nrepl-diskless-sync-delay 0\n")).expect("a configuration file");
+        Self::spawn(Self::binary(), addr, vec![file.display().to_string()], dir)
+    }
+
     /// Starts one of three Sentinels that watch `master` as `mymaster`.
     ///
     /// # Panics

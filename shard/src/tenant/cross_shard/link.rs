@@ -15,13 +15,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use quorate_common::config::ReadMode;
 use quorate_keyspace::base::hasher::SLOTS;
-use quorate_keyspace::entry::encode_link_unit;
+use quorate_keyspace::entry::{encode_admitted_unit, encode_link_unit};
 use quorate_keyspace::keyspace::link::{
     Batch, Cut, Division, KeyPage, KeySummary, LinkState, Query, ROUTED_BYTES, prefix_len, transactions_len,
 };
 use quorate_keyspace::level::ROUTED_LINKS;
-use quorate_keyspace::{Buckets, Link, LinkRoute, LinkStep};
+use quorate_keyspace::{Admission, Buckets, Link, LinkRoute, LinkStep, Proto, UnitHead, UnitKind};
 use quorate_raft::blocking;
 use tokio::time::Instant;
 
@@ -206,6 +207,20 @@ impl Router {
             self.of_slot(slot).query_link(&Query::Keys(db, cursor)).await
         };
         KeyPage::decode(&self.through_moves(ask).await?).map_err(ExecError::invalid)
+    }
+
+    /// Runs a read whose first argument is its only key. Returns the reply in RESP2.
+    ///
+    /// # Errors
+    /// If the shard has no leader.
+    pub async fn read_key(&self, db: u16, call: &[Vec<u8>]) -> Result<Bytes, ExecError> {
+        let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+        let unit = encode_admitted_unit(head, &Admission::MEMBER, std::iter::once((db, call)));
+        let read = || async {
+            let shard = self.of_slot(self.colocation().slot_of(&call[1]));
+            shard.read_unit(ReadMode::Quorum, Unit::of_member(unit.clone())).await
+        };
+        Ok(self.through_moves(read).await?.replies.concat().into())
     }
 
     /// The summary of each key, even if it has expired; `None` if it is missing.
