@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_cluster::tenants::generate_password;
 use quorate_cluster::{Cluster, peers};
-use quorate_common::acl::digest;
 use quorate_link::Links;
 use quorate_raft::{ChangeError, MemberId, Restart, Role, Service, Skips};
 use quorate_shard::shard::Shard;
@@ -360,19 +359,17 @@ impl AdminService {
             Request::EndDispute { trust } => Ok(to_value(CheckView::from(self.backend.check(Some(trust)).await?))),
             Request::ResetDefaultUser => {
                 let loading = || ChangeError::Refused("this member is still loading its data: try again later".into());
-                let router = self.router()?.ok_or_else(loading)?;
+                self.router()?.ok_or_else(loading)?;
+                let tenant = self.backend.local().process().ok_or_else(loading)?;
                 let member = &self.cluster()?.member;
-                let password = member.settings.requirepass().is_none().then(|| generate_password(member));
-                let reset = match &password {
-                    Some(password) => router.reset_default_user_to(digest(password.as_bytes())).await,
-                    None => router.reset_default_user().await,
-                };
-                reset.map_err(|error| match error {
+                let configured = member.settings.requirepass();
+                let password = configured.as_deref().map_or_else(|| generate_password(member), str::to_owned);
+                tenant.reset_default_user(password.as_bytes()).await.map_err(|error| match error {
                     ExecError::NotDone(refusal) => ChangeError::Refused(refusal.to_string()).into(),
                     ExecError::Unknown(_) => ApiError::unknown_outcome("no majority confirmed the change in time"),
                 })?;
                 tracing::warn!("the user 'default' was reset on request");
-                Ok(json!({ "user": "default", "password": password }))
+                Ok(json!({ "user": "default", "password": configured.is_none().then_some(password) }))
             }
             Request::Link(_) | Request::Site(_) if self.backend.status().await.role != Role::Leader => {
                 Err(ApiError::not_leader())

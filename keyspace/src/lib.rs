@@ -108,7 +108,7 @@ pub use state::shards::locks::{Decision, ShardLock, TransactionId};
 pub use state::shards::parcel::Parcel;
 pub use state::sites::tombstones::Tombstones;
 pub use state::subscribers::{SubscriberReport, TopicKind};
-pub use state::users::{StoredUser, StoredUsers, UserChange};
+pub use state::users::{CHANGED_USER, StoredUser, StoredUsers, UserChange};
 pub use state::uses::KeyUse;
 pub use state::view::{DbInfo, ShowView, View};
 

@@ -18,7 +18,6 @@ use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::stop::Stop;
 use quorate_common::tls::Tls;
-use quorate_keyspace::acl::Digest;
 use quorate_keyspace::entry::is_definition;
 use quorate_keyspace::{Admission, Rejection, View};
 use quorate_raft::{ChangeError, GroupId, MemberId, Node, NodeError, Pieces, ReplicaId};
@@ -422,16 +421,6 @@ impl Executor {
     #[deprecated = "use `Router::change_users`"]
     pub async fn change_users(&self, admission: &Admission<'_>, change: NewUsers<'_>) -> Result<(), ExecError> {
         self.router().change_users(admission, change).await
-    }
-
-    #[deprecated = "use `Router::reset_default_user`"]
-    pub async fn reset_default_user(&self) -> Result<(), ExecError> {
-        self.router().reset_default_user().await
-    }
-
-    #[deprecated = "use `Router::reset_default_user_to`"]
-    pub async fn reset_default_user_to(&self, password: Digest) -> Result<(), ExecError> {
-        self.router().reset_default_user_to(password).await
     }
 }
 

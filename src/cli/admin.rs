@@ -76,8 +76,8 @@ impl Snapshot {
 
 /// Let the user 'default' do everything again, after a lockout
 ///
-/// Its password is then each member's requirepass, or a generated one if that is not set. All other users stay as
-/// they are.
+/// Its password is then the requirepass of the member that gets the request, or a generated one if that is not set.
+/// All other users stay as they are.
 #[derive(Debug, Args)]
 #[command(mut_arg("tenant", |arg| arg.hide(true)))]
 pub(super) struct ResetDefaultUser {
@@ -96,7 +96,7 @@ impl ResetDefaultUser {
                 "The user 'default' may do everything again. Its password is shown only this once:\n\n  {password}"
             );
         } else {
-            println!("The user 'default' may do everything again, with each member's requirepass as its password.");
+            println!("The user 'default' may do everything again, with the member's requirepass as its password.");
         }
         Ok(())
     }

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use quorate_keyspace::View;
+use quorate_shard::backup::changed_users::ChangedUsers;
 use quorate_shard::backup::changes::{ArchiveList, Changes, Until, replay, tenant_of_archive};
-use quorate_shard::backup::{Facts, LoadedShards, utc};
+use quorate_shard::backup::{LoadedShards, utc};
 use quorate_shard::catalog::DEFAULT_TENANT;
 
 use super::progress::Line;
@@ -37,37 +38,24 @@ impl<'a> Archives<'a> {
         Ok(Self { given, list, until, default_ms: 0, lacking: Vec::new() })
     }
 
-    /// Loads `default`, and applies its changes. `load` reads the backup, and prepares each shard with a function.
-    pub(super) fn load_default(
-        &mut self,
-        load: impl Fn(fn(View) -> View) -> anyhow::Result<(View, Facts)>,
-    ) -> anyhow::Result<(State, Facts)> {
+    /// Joins the shards of a tenant, and applies its changes if it has an archive. `default` must come first.
+    pub(super) fn continue_tenant(&mut self, name: &str, shards: &LoadedShards<'_>) -> anyhow::Result<State> {
+        let index = shards.head.index;
         if let Some(given) = self.given {
             // The changes put back the elements that are held for blocked clients, unless those were delivered.
-            let (view, facts) = load(View::without_calls)?;
-            let archive =
-                if is_of_default(given) { Some(given) } else { self.list.continuing(DEFAULT_TENANT, &view)? };
-            if let Some(archive) = archive {
-                let state = apply_changes(view, facts.index, archive, self.until)?;
-                self.default_ms = state.0.now_ms();
-                return Ok((state, facts));
-            }
-            self.report_lack(DEFAULT_TENANT);
-        }
-
-        let (view, facts) = load(|view| view)?;
-        Ok(((view, facts.index), facts))
-    }
-
-    /// Applies the changes of another tenant, if it has an archive.
-    pub(super) fn continue_other(&mut self, name: &str, shards: &LoadedShards<'_>) -> anyhow::Result<State> {
-        let index = shards.head.index;
-        if self.given.is_some() {
             let view = shards.join(View::without_calls)?;
-            if let Some(archive) = self.list.continuing(name, &view)? {
-                return self.apply_to_other(name, (view, index), archive);
+            let is_given = name == DEFAULT_TENANT && is_of_default(given);
+            let archive = if is_given { Some(given) } else { self.list.continuing(name, &view)? };
+
+            match archive {
+                Some(archive) if name == DEFAULT_TENANT => {
+                    let state = apply_changes(view, index, archive, self.until)?;
+                    self.default_ms = state.0.now_ms();
+                    return Ok(state);
+                }
+                Some(archive) => return self.apply_to_other(name, (view, index), archive),
+                None => self.report_lack(name),
             }
-            self.report_lack(name);
         }
         Ok((shards.join(|view| view)?, index))
     }
@@ -106,8 +94,16 @@ impl<'a> Archives<'a> {
 fn apply_changes(view: View, index: u64, dir: &Path, until: Option<Until>) -> anyhow::Result<State> {
     let changes = Changes::open(dir, &view, index, until)?;
     let mut line = Line::new();
-    let show = |index, time_ms| line.show(&format!("applying the changes of entry {index}, {}", utc(time_ms)));
-    let (view, index) = replay(view, &changes, show)?;
+    let mut changed_users = ChangedUsers::default();
+    let (view, index) = replay(view, &changes, |records| {
+        changed_users.note(records);
+        if let Some(last) = records.last() {
+            line.show(&format!("applying the changes of entry {}, {}", last.index, utc(last.time_ms)));
+        }
+    })?;
     line.end(&changes.describe_end(index, view.now_ms()));
+
+    let (view, warning) = changed_users.disable_in(view)?;
+    warning.inspect(|warning| eprintln!("{warning}"));
     Ok((view, index))
 }

@@ -5,17 +5,16 @@ use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use clap::{Arg, Command};
 use quorate_common::config::{SENSITIVE, specs};
 
-/// The flags with a secret that are no settings.
-const SECRET_FLAGS: [&str; 4] = ["token", "site-token", "source-password", "site-password"];
 /// The position of `arg_start` in `/proc/self/stat`, among the fields after the name of the program.
 const ARG_START_FIELD: usize = 45;
 
 /// Overwrites the secrets among the process' arguments, which these must be. `std::env::args` then lacks them too.
-pub(super) fn hide_secrets(arguments: &[OsString]) -> io::Result<()> {
+pub(super) fn hide_secrets(command: &Command, arguments: &[OsString]) -> io::Result<()> {
     let original = Vec::from_iter(arguments.iter().map(|argument| argument.as_encoded_bytes()));
-    let hidden = without_secrets(&original);
+    let hidden = without_secrets(&secret_flags(command), &original);
     if hidden == original {
         return Ok(());
     }
@@ -37,7 +36,9 @@ pub(super) fn hide_secrets(arguments: &[OsString]) -> io::Result<()> {
 }
 
 /// The arguments with a star for each byte of a secret.
-fn without_secrets(arguments: &[&[u8]]) -> Vec<Vec<u8>> {
+fn without_secrets(secret_flags: &[&str], arguments: &[&[u8]]) -> Vec<Vec<u8>> {
+    let is_secret_flag =
+        |flag: &[u8]| secret_flags.iter().any(|name| flag.strip_prefix(b"--") == Some(name.as_bytes()));
     let mut follows_secret_flag = false;
     let hide = |argument: &&[u8]| {
         let flag = argument.split(|byte| *byte == b'=').next().filter(|flag| is_secret_flag(flag));
@@ -55,9 +56,15 @@ fn without_secrets(arguments: &[&[u8]]) -> Vec<Vec<u8>> {
     arguments.iter().map(hide).collect()
 }
 
-fn is_secret_flag(flag: &[u8]) -> bool {
-    let settings = specs().filter(|spec| spec.has(SENSITIVE)).map(|spec| spec.name);
-    settings.chain(SECRET_FLAGS).any(|name| flag.strip_prefix(b"--") == Some(name.as_bytes()))
+/// The flags of a command and of its subcommands that take a secret. Those that are no settings hide their variables
+/// in `--help`.
+fn secret_flags(command: &Command) -> Vec<&str> {
+    let is_secret = |arg: &&Arg| match specs().find(|spec| Some(spec.name) == arg.get_long()) {
+        Some(setting) => setting.has(SENSITIVE),
+        None => arg.is_hide_env_values_set(),
+    };
+    let own = command.get_arguments().filter(is_secret).filter_map(Arg::get_long);
+    own.chain(command.get_subcommands().flat_map(secret_flags)).collect()
 }
 
 /// The place of the user and the password in a URL.
@@ -69,11 +76,15 @@ fn credentials_in(url: &[u8]) -> Option<std::ops::Range<usize>> {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     #[test]
     fn only_secrets_are_hidden() {
         let line = "serve --secret ab --port 1 --token=cde --secret-file f redis://u:p@host --requirepass= --user";
         let hidden = "serve --secret ** --port 1 --token=*** --secret-file f redis://***@host --requirepass= --user";
         let arguments = Vec::from_iter(line.split(' ').map(str::as_bytes));
-        assert_eq!(super::without_secrets(&arguments).join(&b' '), hidden.as_bytes());
+        let command = crate::cli::Cli::command();
+        let flags = super::secret_flags(&command);
+        assert_eq!(super::without_secrets(&flags, &arguments).join(&b' '), hidden.as_bytes());
     }
 }

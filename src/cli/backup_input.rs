@@ -12,6 +12,7 @@ use quorate_keyspace::Dialect;
 use quorate_link::import::read_file;
 use quorate_link::input::{Input, Sink};
 use quorate_link::rdb::{Options, Summary};
+use quorate_shard::backup::changed_users::ChangedUsers;
 use quorate_shard::backup::changes::{Changes, Until};
 use quorate_shard::backup::{FileError, Scanned, no_such_tenant, scan, utc};
 use quorate_shard::objects;
@@ -50,6 +51,7 @@ pub(super) struct BackupInput {
     /// The file has only one tenant, whose name it does not know.
     pub(super) is_unnamed: bool,
     changes: Option<Changes>,
+    pub(super) changed_users: ChangedUsers,
 }
 
 /// Whether this is a backup that can be read twice. A file whose key is missing counts as one, so that its check
@@ -96,9 +98,11 @@ impl BackupInput {
         if point.changes.is_some() {
             tenant.metadata = tenant.metadata.without_waiting_events();
         }
+        let mut changed_users = ChangedUsers::default();
         let check = |dir: &Path| {
             let changes = Changes::open(dir, &tenant.metadata, tenant.head.index, point.until)?;
             let (index, time_ms) = changes.read(|records| {
+                changed_users.note(records);
                 records.last().inspect(|last| line.show(&format!("checking the changes: {}", utc(last.time_ms))));
                 Ok(())
             })?;
@@ -106,7 +110,8 @@ impl BackupInput {
             anyhow::Ok(changes)
         };
         let changes = point.changes.as_deref().map(check).transpose().map_err(changes_problem)?;
-        Ok(Self { path: path.to_owned(), file, from: from.to_owned(), tenant, is_unnamed: names.is_empty(), changes })
+        let is_unnamed = names.is_empty();
+        Ok(Self { path: path.to_owned(), file, from: from.to_owned(), tenant, is_unnamed, changes, changed_users })
     }
 
     /// Sends the search indexes, the libraries, all keys including the expired ones, and the changes. `replaces`: it

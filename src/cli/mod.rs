@@ -157,13 +157,14 @@ impl Command {
 /// Runs the command line.
 pub fn main() -> ExitCode {
     let arguments = &*crate::node::ARGUMENTS;
-    if let Err(error) = arguments::hide_secrets(arguments) {
+    let definition = Cli::command();
+    if let Err(error) = arguments::hide_secrets(&definition, arguments) {
         eprintln!(
             "warning: other users of this machine can read the secrets on this command line ({error}): use files"
         );
     }
 
-    let (matches, empty) = variables::parse(Cli::command(), flags::join_bind_addresses(arguments.iter().cloned()));
+    let (matches, empty) = variables::parse(definition, flags::join_bind_addresses(arguments.iter().cloned()));
     let mut command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     command.select_shard().unwrap_or_else(|error| error.exit());
     // Whatever the umask of the user: data, logs, backups and configuration can contain secrets.

@@ -65,11 +65,12 @@ impl Restore {
                 self.file.display()
             );
         }
-        let load = |prepare| Ok(load_first(flash_dir_for(&self.file, &self.dir), &self.file, prepare)?);
         let mut archives = Archives::new(self.changes.as_deref(), self.until)?;
-        let (default, facts) = archives.load_default(load)?;
+        let (shards, facts) = load_first(flash_dir_for(&self.file, &self.dir), &self.file)?;
+        let default = archives.continue_tenant(DEFAULT_TENANT, &shards)?;
+        drop(shards);
         let (made, facts) = offline::restore(&self.file, default, facts, &self.dir, |name, shards| {
-            archives.continue_other(name, shards)
+            archives.continue_tenant(name, shards)
         })?;
 
         let lacking = archives.lacking();
@@ -275,7 +276,7 @@ fn next_steps(made: &CreatedGroup, dir: &Path) -> String {
         );
     }
     let _ = writeln!(out, "  start   quorate serve --dir {dir}, with the settings of this member");
-    out.push_str("  access  the data holds no requirepass, admin-token or secret: pass them again, or the member asks for none\n");
+    out.push_str("  access  pass admin-token and secret again, and requirepass for data from before 0.8.0\n");
     let _ = writeln!(
         out,
         "  others  quorate serve --dir EMPTY-DIR --join http://HOST:ADMIN-PORT, also for members of the old cluster"

@@ -39,7 +39,7 @@ pub(super) fn restore(
     options: ExtendedOptions,
 ) -> Result<Value, Problem> {
     let (client, shards) = (target.client_for_long_requests()?, options.base.shards.unwrap_or(1));
-    let mut created = create(&client, name, &input.tenant, options)?;
+    let mut created = create(&client, name, &input, options)?;
     let TenantView { group, .. } = http::view(&client, created["tenant"].clone())?;
     let fill = || {
         follow_resharding(&client, &created, shards)?;
@@ -64,9 +64,9 @@ pub(super) fn restore(
 }
 
 /// Sends a backup without keys.
-fn create(client: &Client, name: &str, tenant: &Scanned, options: ExtendedOptions) -> Result<Value, Problem> {
+fn create(client: &Client, name: &str, input: &BackupInput, options: ExtendedOptions) -> Result<Value, Problem> {
     let ExtendedOptions { base: mut options, extension } = options;
-    let Scanned { record, head, metadata, bytes, index_bytes, .. } = tenant;
+    let Scanned { record, head, metadata, bytes, index_bytes, .. } = &input.tenant;
     check_ram(metadata, options.ram.unwrap_or(0), options.shards.unwrap_or(1), *index_bytes)
         .map_err(|error| refused("ram_too_small", error.to_string(), "nothing was changed"))?;
     if let Some(record) = record {
@@ -75,7 +75,10 @@ fn create(client: &Client, name: &str, tenant: &Scanned, options: ExtendedOption
     }
     let metadata =
         options.colocate.take().map_or_else(|| Ok(metadata.clone()), |rules| with_rules(metadata.clone(), &rules));
-    let metadata = metadata.map_err(|error| refused("bad_request", error.to_string(), "nothing was changed"))?;
+    let (metadata, warning) = metadata
+        .and_then(|metadata| input.changed_users.disable_in(metadata))
+        .map_err(|error| refused("bad_request", error.to_string(), "nothing was changed"))?;
+    warning.inspect(|warning| eprintln!("{warning}"));
 
     let state = Capture { index: head.index, term: head.term, leader: head.leader, view: state_of(metadata) };
     let mut backup = Source::new(head.group_uuid, head.member, head.taken_ms, state).into_read();

@@ -35,6 +35,7 @@ use quorate_storage::changes::Store;
 use quorate_storage::identity::DataDir;
 use quorate_storage::scratch::ScratchDir;
 use quorate_storage::space::{Borrower, Reserve};
+use tokio::time::timeout;
 
 use super::environment::MemberEnvironment;
 use super::identity::{MemberIdentity, first_start, log_owner};
@@ -258,7 +259,7 @@ impl BoundMember {
     /// Starts the tasks that belong to the member, and not to a tenant or a shard.
     fn start_tasks(&self, admin: &Arc<AdminService>) -> Vec<Task<()>> {
         let mut tasks = vec![
-            Task::start(users::mark_once_stored(self.default.tenant().clone(), &self.dir)),
+            Task::start(users::keep_marked(self.default.tenant().clone(), &self.dir)),
             Task::start(sampling::run(self.member.clone())),
             Task::start(memory::relieve_pressure(self.member.clone())),
             Task::start(self.member.clone().enforce_caps()),
@@ -280,7 +281,7 @@ impl BoundMember {
         tasks
     }
 
-    /// Loads all replicas of this member, and makes `default` ready.
+    /// Loads all replicas of this member, applies the changes of its configuration, and makes `default` ready.
     async fn load(
         &self,
         workload: &mut Workload<'_>,
@@ -292,11 +293,14 @@ impl BoundMember {
         let default = self.default.tenant();
         let engine = meta.shard.executor().engine();
         let group = meta.shard.group();
+        let configuration = default.configuration.get().context("the configuration was not read")?;
 
         // Until the replica is loaded, a feed from another member supplies the catalog and the users.
         let serve_meanwhile = async {
             engine.progress().until(|| engine.is_informed() && identity.has_run_before()).await;
-            default.set_ready();
+            if !configuration.has_changes() {
+                default.set_ready();
+            }
             tenants.run().await
         };
         tokio::select! {
@@ -307,6 +311,8 @@ impl BoundMember {
             reason = group.failed(), if identity.is_founder() => return Err(Failure::Stopped(reason).into()),
         }
 
+        default.users.end_replay();
+
         // A member that has just joined, or has received no data yet, does not know the users of its cluster.
         let is_newcomer = !identity.is_founder() && (!identity.has_run_before() || !engine.known(View::is_created));
         if is_newcomer {
@@ -315,6 +321,7 @@ impl BoundMember {
 
         tasks.push(Task::start(meta.admin.clone().place_shards()));
         match readiness {
+            Readiness::AtOnce if configuration.has_changes() => {}
             Readiness::AtOnce => default.set_ready(),
             Readiness::OnceFormed { initial_members } => {
                 let waiting =
@@ -323,7 +330,15 @@ impl BoundMember {
             }
         }
 
-        Ok(tenants.load().await?)
+        tenants.load().await?;
+
+        // Clients should meet no user or setting that the operator has just removed. Without a majority, they have to.
+        tasks.push(Task::start(default.clone().apply_configuration()));
+        let _ = timeout(default.settings.write_timeout(), configuration.until_applied()).await;
+        if readiness == Readiness::AtOnce {
+            default.set_ready();
+        }
+        Ok(())
     }
 
     /// Loads this member's replica of the meta group, which then takes part in that group.

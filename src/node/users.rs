@@ -1,42 +1,58 @@
 //! Decides who may connect to a member that starts, before it has loaded the users of its cluster.
 //!
-//! The users in the configuration only seed a new cluster; afterwards the users are replicated state. Until its data is
-//! loaded, a member cannot tell whether that state has users. So it keeps a marker file, and with that it admits nobody
-//! until it knows them.
+//! The users are replicated state, and until its data is loaded, a member cannot tell whether there are any. So it
+//! keeps a marker file. If the cluster has only a `requirepass`, the marker holds the definition of `default` with that
+//! password. Otherwise it is empty, and the member admits nobody until it knows the users.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::bail;
 use quorate_frontend::server::{check_disabled_commands, configured_users};
-use quorate_shard::tenant::Tenant;
-use quorate_storage::disk::{Disk, write_file_atomically};
+use quorate_keyspace::acl::Definition;
+use quorate_shard::tenant::{Configuration, Tenant};
+use quorate_storage::disk::{Disk, read_file, write_file_atomically};
 use quorate_storage::identity::DataDir;
 
 use super::identity;
 
-/// An empty file in the data directory of a member whose cluster has users.
+/// A file in the data directory of a member whose cluster has users.
 const MARKER: &str = "has-users";
 
 /// Reads the configured users, and tells `default` whether to expect stored ones. Call this before the ports open.
 ///
 /// # Errors
-/// If the configured users are invalid, and the member is new; or if `rename-command` names no command.
+/// If the configured users are invalid, unless the member has never read any; or if `rename-command` names no command.
 pub(super) fn prepare(default: &Tenant, dir: &DataDir) -> anyhow::Result<()> {
     check_disabled_commands(&default.settings).map_err(anyhow::Error::msg)?;
 
     let is_new = identity::read(dir).is_ok_and(|identity| identity.is_none_or(|identity| identity.is_founder()));
-    match configured_users(&default.settings) {
-        Ok(None) => {}
-        Ok(Some(users)) => _ = default.users.initial_users.set(users),
-        Err(error) if is_new => anyhow::bail!("{error}"),
-        // Earlier versions ignored the file, and the group's users do not depend on it.
+    let configured = configured_users(&default.settings);
+    let users = configured.clone().unwrap_or_default();
+    let configuration = Configuration::open(dir.disk().clone(), dir.path(), &default.settings, users.clone());
+
+    match configured {
+        Err(error) if is_new || configuration.has_recorded_users() => bail!("{error}"),
+        // Earlier versions ignored the file, so an upgrade must not fail for it.
         Err(error) => tracing::warn!("the users of the configuration are invalid, so ACL LOAD would fail: {error}"),
+        Ok(_) => {}
+    }
+    if configuration.has_new_password() {
+        default.users.prefer_own_password();
+    }
+    default.configuration.get_or_init(|| configuration);
+
+    let may_seed_users = is_new && users.is_some();
+    if let Some(users) = users {
+        default.users.initial_users.get_or_init(|| users);
     }
 
-    let may_seed_users = is_new && default.users.initial_users.get().is_some();
-    if Marker::of(dir).exists || may_seed_users {
-        default.users.expect_stored();
+    let marker = Marker::of(dir);
+    match marker.default_user() {
+        Some((version, definition)) => default.users.expect_default(version, definition),
+        None if marker.content.is_none() && !may_seed_users => {}
+        None => default.users.expect_stored(),
     }
     Ok(())
 }
@@ -49,19 +65,30 @@ pub(super) fn mark_before_founding(default: &Tenant, dir: &DataDir) -> io::Resul
 
 /// Records that the data in this directory has users.
 pub(super) fn mark(dir: &DataDir) -> io::Result<()> {
-    Marker::of(dir).write()
+    Marker::of(dir).write(Vec::new())
 }
 
-/// Returns the task that writes the marker as soon as the cluster has users.
-pub(super) fn mark_once_stored(default: Arc<Tenant>, dir: &DataDir) -> impl Future<Output = ()> + use<> {
-    let marker = Marker::of(dir);
+/// Returns the task that writes the marker after each change of the users. An empty marker stays, because a replay of
+/// the log passes through earlier users.
+pub(super) fn keep_marked(default: Arc<Tenant>, dir: &DataDir) -> impl Future<Output = ()> + use<> {
+    let mut marker = Marker::of(dir);
     async move {
-        default.users.changed.until(|| default.users.version() > 0).await;
-        if let Err(error) = marker.write() {
-            tracing::warn!(
-                %error,
-                "cannot create the file '{MARKER}': while the next start loads the data, only requirepass applies"
-            );
+        let users = &default.users;
+        let mut marked_version = marker.default_user().map_or(0, |(version, _)| version);
+
+        while marker.content.as_ref().is_none_or(|content| !content.is_empty()) {
+            users.changed.until(|| users.version() > marked_version).await;
+            marked_version = users.version();
+
+            let definition = users.default_user().stored().definition.encode();
+            let content =
+                if users.have_rules() { Vec::new() } else { [&marked_version.to_le_bytes(), &definition[..]].concat() };
+            if let Err(error) = marker.write(content) {
+                tracing::warn!(
+                    %error,
+                    "cannot write the file '{MARKER}': while the next start loads the data, an earlier password applies"
+                );
+            }
         }
     }
 }
@@ -70,16 +97,31 @@ pub(super) fn mark_once_stored(default: Arc<Tenant>, dir: &DataDir) -> impl Futu
 struct Marker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    exists: bool,
+    /// `None` if the file does not exist. An unreadable one counts as empty.
+    content: Option<Vec<u8>>,
 }
 
 impl Marker {
     fn of(dir: &DataDir) -> Self {
-        let exists = dir.disk().list(dir.path()).is_ok_and(|names| names.iter().any(|name| name == MARKER));
-        Self { disk: dir.disk().clone(), path: dir.path().join(MARKER), exists }
+        let path = dir.path().join(MARKER);
+        let content = match read_file(&**dir.disk(), &path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            read => Some(read.unwrap_or_default()),
+        };
+        Self { disk: dir.disk().clone(), path, content }
     }
 
-    fn write(self) -> io::Result<()> {
-        if self.exists { Ok(()) } else { write_file_atomically(&*self.disk, &self.path, b"") }
+    /// The version of the users and the definition of `default`, if that is the only user.
+    fn default_user(&self) -> Option<(u64, Definition)> {
+        let (version, definition) = self.content.as_ref()?.split_first_chunk()?;
+        Some((u64::from_le_bytes(*version), Definition::decode(definition).ok()?))
+    }
+
+    fn write(&mut self, content: Vec<u8>) -> io::Result<()> {
+        if self.content.as_ref() != Some(&content) {
+            write_file_atomically(&*self.disk, &self.path, &content)?;
+            self.content = Some(content);
+        }
+        Ok(())
     }
 }

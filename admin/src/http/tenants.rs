@@ -14,7 +14,7 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use quorate_common::memory::Pressure;
 use quorate_common::metrics::Metrics;
-use quorate_keyspace::acl::{DEFAULT, Passwords};
+use quorate_keyspace::acl::DEFAULT;
 use quorate_keyspace::{Setting, View, level};
 use quorate_raft::{Backoff, ReplicaRole};
 use quorate_shard::backup::changes::{for_import, with_flash_ram, without_link};
@@ -351,7 +351,7 @@ impl AdminService {
         let cluster = self.cluster()?;
         let (member, meta) = (&cluster.member, cluster.meta()?);
         let default = view.users().by_name.get(DEFAULT.as_bytes());
-        let needs_password = default.is_none_or(|user| user.definition.passwords == Passwords::Configured);
+        let needs_password = default.is_none_or(|user| user.definition.passwords.follow_requirepass());
         let busy = || ApiError::new(409, "busy", format!("{name} is being restored already"), "nothing was changed");
         let ExtendedOptions { base: options, extension } = options;
         let reserve = TenantRequest::Reserve { name: name.clone(), options, member: meta.group().member_id() };

@@ -2,6 +2,7 @@
 //! they follow the change of the catalog.
 
 use quorate_common::acl::digest;
+use quorate_keyspace::acl::Passwords;
 use quorate_keyspace::{encode_setting_unit, level};
 use quorate_shard::member::Member;
 use quorate_shard::shard::executor::ExecError;
@@ -37,7 +38,7 @@ async fn write_metadata(started: &StartedTenant, options: &TenantOptions) -> Res
     }
 
     if let Some(password) = &options.password {
-        started.router.reset_default_user_to(digest(password.as_bytes())).await?;
+        started.router.reset_default_user(Passwords::Listed(vec![digest(password.as_bytes())])).await?;
     }
     Ok(())
 }

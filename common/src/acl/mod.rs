@@ -26,8 +26,8 @@ use tokio::time::Instant;
 pub use self::attempts::{Attempts, TooManyAttempts};
 pub use self::denials::{DenialLog, Denied, LoggedDenial};
 pub use self::rules::{UserList, apply_rules, digest, line_of, parse_users};
-use self::user::Superseded;
 pub use self::user::{Rules, User};
+use self::user::{Superseded, unstored};
 use crate::config::{Id, Settings};
 
 /// How a client has shown who it is.
@@ -61,7 +61,14 @@ pub struct Users {
     settings: Settings,
     /// The setting with the password. Without one, no password works until the group stores one.
     password: Option<Id>,
+    /// This member's password is newer than the cluster's.
+    prefers_own_password: AtomicBool,
+    /// The cluster's password before this start, with its version of the users. A replay of the log passes through
+    /// earlier ones.
+    expected_password: Mutex<Option<(u64, Passwords)>>,
     version: AtomicU64,
+    /// See [`StoredUsers::have_rules`].
+    have_rules: AtomicBool,
     is_unknown: AtomicBool,
     is_doubted: AtomicBool,
     /// Until when the copy may be used without asking the leader.
@@ -99,7 +106,10 @@ impl Users {
             default,
             member: User::new("member"),
             password,
+            prefers_own_password: AtomicBool::new(false),
+            expected_password: Mutex::default(),
             version: AtomicU64::new(0),
+            have_rules: AtomicBool::new(false),
             is_unknown: AtomicBool::new(false),
             is_doubted: AtomicBool::new(false),
             trusted_until: Mutex::default(),
@@ -131,9 +141,10 @@ impl Users {
         for (name, user) in &stored.by_name {
             all.entry(name.clone()).or_insert_with(|| Arc::new(User::of(user.clone())));
         }
-        if !self.needs_confirmations() && stored.version > 0 {
+        if !self.needs_confirmations() && stored.have_rules() {
             self.confirm(Instant::now());
         }
+        self.have_rules.store(stored.have_rules(), SeqCst);
         // Invariant: whoever reads a version finds rules that are at least as new.
         self.version.store(stored.version, SeqCst);
         self.is_unknown.fetch_and(stored.version == 0, SeqCst);
@@ -145,6 +156,34 @@ impl Users {
     #[inline]
     pub fn version(&self) -> u64 {
         self.version.load(SeqCst)
+    }
+
+    /// See [`StoredUsers::have_rules`].
+    #[inline]
+    pub fn have_rules(&self) -> bool {
+        self.have_rules.load(SeqCst)
+    }
+
+    /// Uses this definition of `default` until the stored one is loaded, and its password until the users have this
+    /// version, or until [`Users::end_replay`].
+    pub fn expect_default(&self, version: u64, definition: Definition) {
+        *self.expected_password.lock() = Some((version, definition.passwords.clone()));
+        self.default.replace(unstored(Bytes::from(DEFAULT), definition), u64::MAX);
+    }
+
+    /// Records that this member has replayed its log.
+    pub fn end_replay(&self) {
+        *self.expected_password.lock() = None;
+    }
+
+    /// Lets this member's `requirepass` hold in place of the cluster's, until [`Users::prefer_cluster_password`].
+    pub fn prefer_own_password(&self) {
+        self.prefers_own_password.store(true, SeqCst);
+    }
+
+    /// Ends [`Users::prefer_own_password`].
+    pub fn prefer_cluster_password(&self) {
+        self.prefers_own_password.store(false, SeqCst);
     }
 
     /// Admits nobody until this member has the users that it expects, or [knows](Users::confirm) that there are none.
@@ -168,10 +207,10 @@ impl Users {
         self.changed.notify();
     }
 
-    /// False in a group that has never changed its users.
+    /// False in a group that has at most a `requirepass`. That alone must stop nothing that works without a majority.
     #[inline]
     pub fn needs_confirmations(&self) -> bool {
-        self.version() > 0 || self.is_doubted.load(SeqCst) || self.is_unknown()
+        self.have_rules() || self.is_doubted.load(SeqCst) || self.is_unknown()
     }
 
     /// Records that the copy has all changes that were acknowledged before this moment.
@@ -229,11 +268,23 @@ impl Users {
 
     /// The passwords of a definition on this member.
     pub fn passwords(&self, definition: &Definition) -> Passwords {
-        match (&definition.passwords, self.password.map(|id| self.settings.text(id))) {
-            (Passwords::Configured, None) => Passwords::Listed(Vec::new()),
-            (Passwords::Configured, Some(password)) if password.is_empty() => Passwords::Any,
-            (Passwords::Configured, Some(password)) => Passwords::Listed(vec![digest(password.as_bytes())]),
-            (passwords, _) => passwords.clone(),
+        let expected = self.expected_password.lock().clone();
+        let newer =
+            expected.filter(|(version, _)| self.version() < *version && definition.passwords.follow_requirepass());
+        match newer.map_or_else(|| definition.passwords.clone(), |(_, passwords)| passwords) {
+            Passwords::Configured => self.own_password(),
+            Passwords::Shared(_) if self.prefers_own_password.load(SeqCst) => self.own_password(),
+            Passwords::Shared(Some(digest)) => Passwords::Listed(vec![digest]),
+            Passwords::Shared(None) => Passwords::Any,
+            passwords @ (Passwords::Any | Passwords::Listed(_)) => passwords,
+        }
+    }
+
+    fn own_password(&self) -> Passwords {
+        match self.password.map(|id| self.settings.text(id)) {
+            None => Passwords::Listed(Vec::new()),
+            Some(password) if password.is_empty() => Passwords::Any,
+            Some(password) => Passwords::Listed(vec![digest(password.as_bytes())]),
         }
     }
 

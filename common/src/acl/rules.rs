@@ -71,7 +71,7 @@ fn apply_hiding(
     let rules = join_selectors(words.iter().copied())
         .map_err(|first| format!("Unmatched parenthesis in acl selector starting at '{}'.", CmdError::shown(first)))?;
     for rule in rules {
-        if matches!(rule[..], [b'>' | b'<' | b'#' | b'!', ..]) && definition.passwords == Passwords::Configured {
+        if matches!(rule[..], [b'>' | b'<' | b'#' | b'!', ..]) && definition.passwords.follow_requirepass() {
             definition.passwords = configured.clone();
         }
         let applied = match &rule[..] {

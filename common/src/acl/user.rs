@@ -32,7 +32,7 @@ pub struct Rules {
     pub denied_commands: BTreeSet<String>,
 }
 
-fn unstored(name: Bytes, definition: Definition) -> Arc<StoredUser> {
+pub(super) fn unstored(name: Bytes, definition: Definition) -> Arc<StoredUser> {
     Arc::new(StoredUser { name, definition, created: 0, revision: 0, changed_at_ms: 0, bytes: 0 })
 }
 

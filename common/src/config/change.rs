@@ -7,7 +7,7 @@ use super::spec::{FIXED, INERT, Kind, PINNED, PROTECTED, REPLICATED, Value};
 use super::table::Id;
 
 /// The one setting that belongs to each member until CONFIG SET stores it for the tenant.
-pub(crate) const EVENTS: &str = "notify-keyspace-events";
+pub const EVENTS: &str = "notify-keyspace-events";
 /// Invariant: tenants store the positions of these letters.
 const EVENT_LETTERS: &str = "Ag$lshzxetdanocKEm";
 /// The one replicated setting that is a fraction. Tenants store the bits of its double.

@@ -260,8 +260,7 @@ impl Loader {
     /// Unless `tls-sentinel` is given, the Sentinel port requires TLS if all other ports for clients do.
     fn derive_tls_sentinel(&self) {
         let index = Id::TlsSentinel as usize;
-        let serves_only_tls = self.settings.port() == 0 && self.settings.tls_port() != 0;
-        if serves_only_tls && !self.settings.is_given(index) {
+        if self.settings.serves_only_tls() && !self.settings.is_given(index) {
             self.settings.store_initial(index, Value { number: 1, text: "yes".to_owned() });
         }
     }

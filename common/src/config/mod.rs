@@ -10,6 +10,7 @@
 mod accepted;
 mod change;
 mod check;
+mod cluster;
 mod cores;
 mod file;
 mod load;
@@ -25,8 +26,8 @@ mod table;
 mod tenant;
 mod typed;
 
-pub(crate) use change::EVENTS;
-pub use change::{Change, SetError};
+pub use change::{Change, EVENTS, SetError};
+pub use cluster::GivenSetting;
 pub use cores::usable_cores;
 pub use file::FileError;
 pub(crate) use file::wide_encoding;

@@ -29,8 +29,8 @@ pub struct Spec {
 pub const FIXED: u32 = 1;
 /// Cannot change at run time, but CONFIG SET accepts the current value.
 pub const PINNED: u32 = 1 << 1;
-/// A group setting: changes go through the log. Its value in the file or in a flag applies only when the group is
-/// bootstrapped.
+/// A group setting: changes go through the log. Its value in the file or in a flag applies when the group is
+/// bootstrapped, and at a start after that value has changed.
 pub const REPLICATED: u32 = 1 << 2;
 /// Never appears in the slow log or in MONITOR.
 pub const SENSITIVE: u32 = 1 << 3;

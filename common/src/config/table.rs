@@ -95,12 +95,12 @@ settings! {
         "Seconds between TCP keepalives to clients; 0: disabled";
 
     ["Security"]
-    Requirepass "requirepass", Kind::Text, "", SENSITIVE, "Password of the user 'default', until an ACL command sets its passwords";
+    Requirepass "requirepass", Kind::Text, "", SENSITIVE, "Password of the user 'default', on all members";
     RequirepassFile "requirepass-file", Kind::Text, "", PINNED | PATH, "File with the value of requirepass, which it overrides";
     Aclfile "aclfile", Kind::Text, "", FIXED | PATH,
-        "File with the users of a new cluster, and for ACL LOAD and ACL SAVE";
+        "File with the users, also for ACL LOAD and ACL SAVE";
     User "user", Kind::Text, "", PINNED | REPEATED | SENSITIVE | NEVER_SHOWN,
-        "Name and ACL rules of a user of a new cluster; can be repeated";
+        "Name and ACL rules of a user; can be repeated";
     RenameCommand "rename-command", Kind::Shaped(shapes::disabled_commands), "", PINNED | REPEATED | SENSITIVE,
         "Name of a command and an empty string, which disables the command; can be repeated";
     AclPubsubDefault "acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels", NONE,

@@ -382,6 +382,11 @@ impl Settings {
         self.number(Id::JoinAs) == 2
     }
 
+    /// Whether clients can connect only with TLS. The ports of Sentinel and of tenants then require it too.
+    pub fn serves_only_tls(&self) -> bool {
+        self.port() == 0 && self.tls_port() != 0
+    }
+
     /// `requirepass`.
     pub fn requirepass(&self) -> Option<Arc<str>> {
         self.given_text(Id::Requirepass)
@@ -764,14 +769,5 @@ impl Settings {
         let number = self.number(Id::MaxmemoryClients);
         let bytes = u64::try_from(number).unwrap_or(self.maxmemory() / 100 * number.unsigned_abs().min(100));
         (bytes > 0).then_some(bytes.max(LEAST))
-    }
-
-    /// The group settings with this member's initial values, to bootstrap a group.
-    pub fn replicated(&self) -> Vec<(&'static str, String)> {
-        (0..self.count())
-            .map(|index| (self.spec_at(index), index))
-            .filter(|(spec, _)| spec.has(super::REPLICATED))
-            .map(|(spec, index)| (spec.name, self.text_at(index).to_string()))
-            .collect()
     }
 }

@@ -11,7 +11,6 @@ use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 use quorate_keyspace::{View, encode_setting_unit};
 use quorate_shard::shard::engine::LevelError;
 
-use super::acl::set_default_password;
 use crate::context::LOADING;
 use crate::dispatch::facts::host_port;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
@@ -87,7 +86,10 @@ pub(super) async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Resu
         }
     }
     if let Some((_, password)) = pairs.iter().find(|(name, _)| is(name, "requirepass")) {
-        set_default_password(cx, password).await?;
+        // A member that is loading cannot tell whether the password belongs to the cluster.
+        cx.loaded_router()?;
+        cx.check_level_known()?;
+        cx.set_requirepass(password).await?;
     }
     for (name, text) in change.replicated() {
         if only_for_this_member.contains(name) {
@@ -162,6 +164,9 @@ fn resetstat(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
 fn rewrite<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
     Box::pin(async move {
         cx.settings.rewrite().map_err(|error| CmdError::new(error.to_string()))?;
+        if let Some(configuration) = cx.configuration.get() {
+            configuration.note_rewrite(&cx.settings).await;
+        }
         out.ok();
         Ok(())
     })

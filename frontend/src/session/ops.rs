@@ -283,7 +283,10 @@ impl Session {
         }
         self.send_last_messages().await;
         self.state = State::new(None);
-        self.log_in(self.shared.default_login());
+        match self.shared.default_login() {
+            None => self.log_out(),
+            login => self.log_in(login),
+        }
         self.out.set_proto(self.state.proto);
         self.show_subscriptions();
         self.client.update(|view| {
@@ -293,9 +296,6 @@ impl Session {
             (view.maintenance, view.knows_cluster) = (None, false);
             view.follows_redirects = false;
         });
-        if self.state.user.is_none() {
-            self.shared.clients.expect_authentication(&self.client, self.shared.settings.authentication_timeout());
-        }
         self.out.simple("RESET");
     }
 }

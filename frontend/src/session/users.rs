@@ -57,6 +57,12 @@ impl Session {
         self.state.users_version = 0;
     }
 
+    /// Continues without a user. The client has to authenticate in time.
+    pub(super) fn log_out(&mut self) {
+        self.log_in(None);
+        self.shared.clients.expect_authentication(&self.client, self.shared.settings.authentication_timeout());
+    }
+
     /// Call this before each permission check: its units name the version that it reads. Returns false if the
     /// connection has to end.
     #[inline]
@@ -200,8 +206,7 @@ impl Session {
 
         // A client that ignores the error would take the keys of its present tenant for those of the other one.
         if checked.is_err() && !self.state.in_exec && names_other_tenant(&self.port, &self.shared, name) {
-            self.log_in(None);
-            self.shared.clients.expect_authentication(&self.client, self.shared.settings.authentication_timeout());
+            self.log_out();
             // Without a user, no change of the users could end its subscriptions.
             self.state.closing |= self.client.listens();
         }

@@ -15,6 +15,8 @@ pub const DEFAULT: &str = "default";
 
 /// Stored in place of the passwords of [`Passwords::Configured`]. It is no rule that a client can send.
 const CONFIGURED: &[u8] = b"requirepass";
+/// Stored in place of the passwords of [`Passwords::Shared`], before the digest.
+const SHARED: &[u8] = b"requirepass=";
 
 /// The SHA-256 digest of a password, in lower-case hexadecimal digits.
 pub type Digest = [u8; 64];
@@ -22,12 +24,21 @@ pub type Digest = [u8; 64];
 /// The passwords of a user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Passwords {
-    /// Each member's `requirepass` decides. Only for the user `default`.
+    /// Each member's `requirepass` decides, because the cluster has stored none. Only for the user `default`.
     Configured,
+    /// The cluster's `requirepass`, or `None` for an empty one. Only for the user `default`.
+    Shared(Option<Digest>),
     /// Any password is accepted (`nopass`).
     Any,
     /// One of these is needed.
     Listed(Vec<Digest>),
+}
+
+impl Passwords {
+    /// Whether `requirepass` decides, and no ACL rule has set the passwords.
+    pub fn follow_requirepass(&self) -> bool {
+        matches!(self, Self::Configured | Self::Shared(_))
+    }
 }
 
 /// What a name in a rule stands for.
@@ -184,19 +195,33 @@ impl Definition {
     /// The stored form: one rule per line, because a pattern in a selector may end with a parenthesis.
     pub fn encode(&self) -> Vec<u8> {
         let mut rules = self.rules();
-        rules.extend((self.passwords == Passwords::Configured).then(|| CONFIGURED.to_vec()));
+        match &self.passwords {
+            Passwords::Configured => rules.push(CONFIGURED.to_vec()),
+            Passwords::Shared(digest) => rules.push([SHARED, digest.as_slice().as_flattened()].concat()),
+            Passwords::Any | Passwords::Listed(_) => {}
+        }
         rules.join(&b'\n')
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
+    /// The reverse of [`Definition::encode`].
+    ///
+    /// # Errors
+    /// If a rule is invalid.
+    pub fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
+        let invalid = Corrupt::Bytes { what: "user", why: "an invalid rule" };
         // The member that wrote the rules has checked the names, and it may know more commands than this one.
         let vocabulary = Vocabulary { lookup: &|_| Some(Named::Command), all_channels: false };
         let mut definition = Self::new(false);
         for rule in bytes.split(|byte| *byte == b'\n') {
             if rule == CONFIGURED {
                 definition.passwords = Passwords::Configured;
+            } else if let Some(digest) = rule.strip_prefix(SHARED) {
+                let Ok(digest) = (!digest.is_empty()).then(|| Digest::try_from(digest)).transpose() else {
+                    return Err(invalid);
+                };
+                definition.passwords = Passwords::Shared(digest);
             } else if definition.apply(rule, vocabulary).is_err() {
-                return Err(Corrupt::Bytes { what: "user", why: "an invalid rule" });
+                return Err(invalid);
             }
         }
         Ok(definition)
@@ -209,6 +234,9 @@ impl Definition {
 
     /// The feature level that a group needs to store this definition.
     pub fn required_level(&self) -> Level {
+        if matches!(self.passwords, Passwords::Shared(_)) {
+            return level::SHARED_PASSWORD;
+        }
         if self.selectors.iter().any(Selector::has_newer_rules) { level::NEWER_RULES } else { level::USERS }
     }
 

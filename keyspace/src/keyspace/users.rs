@@ -7,9 +7,9 @@ use bytes::Bytes;
 use crate::acl::DEFAULT;
 use crate::base::admission::Admission;
 use crate::base::error::{CmdError, Corrupt};
-use crate::base::wire;
+use crate::base::{level, wire};
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::users::{MARK, StoredUser, StoredUsers, UserChange, stored_bytes_of_user};
+use crate::state::users::{CHANGED_USER, MARK, StoredUser, StoredUsers, UserChange, stored_bytes_of_user};
 use crate::state::view::View;
 
 /// The user of a unit has changed since its admission.
@@ -69,6 +69,9 @@ impl KeyspaceState {
         if change.follows.is_some_and(|version| version != self.users.version) {
             return Ok(false);
         }
+        let notes_changes = self.effects.recorder.is_on() && self.layout.is_home && self.level >= level::NOTED_USERS;
+        let earlier = notes_changes.then(|| self.users.clone());
+
         if change.replaces {
             let names: Vec<Bytes> = self.users.by_name.keys().filter(|name| *name != DEFAULT).cloned().collect();
             names.iter().for_each(|name| self.remove_user(name));
@@ -84,6 +87,10 @@ impl KeyspaceState {
         }
         self.put_user(MARK, vec![u8::from(self.users.were_loaded || change.replaces)], self.users_version)?;
         self.user_bytes = self.users.stored_bytes();
+
+        for name in earlier.map(|earlier| self.users.changed_since(&earlier)).unwrap_or_default() {
+            self.effects.recorder.command(0, &[b"PING", &[CHANGED_USER, &name].concat()]);
+        }
         Ok(true)
     }
 

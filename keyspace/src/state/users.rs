@@ -3,12 +3,12 @@
 //! `default` has an item only once it was changed. One more item marks the last change: its revision is the *version*
 //! of the users. All shards of a tenant need the same versions, so there each item ends with the revision that counts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::acl::Definition;
+use crate::acl::{DEFAULT, Definition, Passwords};
 use crate::base::error::Corrupt;
 use crate::base::wire::Reader;
 use crate::item::Item;
@@ -17,6 +17,10 @@ use crate::trie::Keyed;
 
 /// The key of the mark. No name has a space.
 pub(crate) const MARK: &[u8] = b" ";
+
+/// In the change log, a PING with this text and a name says that this user was changed or removed. Readers of that log
+/// may not see passwords, so it has no definition.
+pub const CHANGED_USER: &[u8] = b"changed-user:";
 
 /// A user in the replicated state.
 #[derive(Debug)]
@@ -53,6 +57,37 @@ pub(crate) fn stored_bytes_of_user(bytes: usize) -> u64 {
 }
 
 impl StoredUsers {
+    /// Whether the users were changed in more than the cluster's `requirepass`.
+    pub fn have_rules(&self) -> bool {
+        let is_only_password = |user: &Arc<StoredUser>| {
+            let mut with_password = Definition::of_default();
+            with_password.passwords.clone_from(&user.definition.passwords);
+            matches!(with_password.passwords, Passwords::Shared(_)) && user.definition == with_password
+        };
+        let has_only_password =
+            self.by_name.len() == 1 && self.by_name.get(DEFAULT.as_bytes()).is_some_and(is_only_password);
+        self.version > 0 && !has_only_password
+    }
+
+    /// The definition of a user, which `default` has even without an item.
+    pub fn definition(&self, name: &[u8]) -> Option<Definition> {
+        let stored = self.by_name.get(name).map(|user| user.definition.clone());
+        stored.or_else(|| (name == DEFAULT.as_bytes()).then(Definition::of_default))
+    }
+
+    /// The names of the `earlier` users that are missing here, or have another definition. The first `requirepass` of a
+    /// cluster is no change, because its members had that password before.
+    pub(crate) fn changed_since(&self, earlier: &Self) -> BTreeSet<Bytes> {
+        let is_changed = |name: &Bytes| {
+            let Some((old, mut new)) = earlier.definition(name).zip(self.definition(name)) else { return true };
+            if old.passwords == Passwords::Configured && new.passwords.follow_requirepass() {
+                new.passwords = Passwords::Configured;
+            }
+            old != new
+        };
+        earlier.by_name.keys().cloned().chain([Bytes::from(DEFAULT)]).filter(is_changed).collect()
+    }
+
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.by_name.values().map(|user| stored_bytes_of_user(user.bytes)).sum()
     }

@@ -249,12 +249,12 @@ impl ArchiveList {
     }
 }
 
-/// Applies changes to the state for which they were opened, and returns the new state and log index. `show` gets the
-/// index and the time of some records.
+/// Applies changes to the state for which they were opened, and returns the new state and log index. `observe` gets
+/// the records that were applied, a few megabytes at a time.
 ///
 /// # Errors
 /// If the records do not continue the backup without a gap. The text is for operators.
-pub fn replay(view: View, changes: &Changes, mut show: impl FnMut(u64, u64)) -> anyhow::Result<(View, u64)> {
+pub fn replay(view: View, changes: &Changes, mut observe: impl FnMut(&[Record])) -> anyhow::Result<(View, u64)> {
     let mut keyspace = Keyspace::from_view(&without_link(view)?.without_waiting_events());
     // The cluster may have been upgraded after the backup, so its changes may need the commands and limits of a later
     // level.
@@ -272,7 +272,7 @@ pub fn replay(view: View, changes: &Changes, mut show: impl FnMut(u64, u64)) -> 
             apply(&mut keyspace, record.time_ms, &step)
                 .with_context(|| format!("cannot apply entry {}", record.index))?;
         }
-        records.last().inspect(|last| show(last.index, last.time_ms));
+        observe(records);
         Ok(())
     })?;
     former.iter().try_for_each(|(name, value)| apply_unit(&mut keyspace, 0, encode_setting_unit(name, *value)))?;
@@ -321,7 +321,7 @@ fn apply(keyspace: &mut Keyspace, time_ms: u64, step: &LinkStep<'_>) -> anyhow::
     apply_unit(keyspace, time_ms, encode_link_unit(id, version, step))
 }
 
-fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Result<()> {
+pub(super) fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Result<()> {
     let mut entry = BytesMut::new();
     encode_entry_at(keyspace.level(), Stamp { era: keyspace.time().era, time_ms, seed: 1 }, &[unit], &mut entry);
     let reply = keyspace.apply(&entry, true)?.concat();

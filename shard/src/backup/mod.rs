@@ -26,6 +26,7 @@ mod archive;
 mod archive_folder;
 #[cfg(not(madsim))]
 mod archives;
+pub mod changed_users;
 pub mod changes;
 mod cluster;
 mod compat;
@@ -75,8 +76,8 @@ pub use compat::{Cut, load_each};
 #[doc(hidden)]
 pub use file::WriteBack;
 pub use file::{
-    Existing, Facts, FileError, LoadedShards, Saved, facts, flash_dir_for, load, load_first, load_shards_in,
-    load_tenants, load_tenants_in, no_such_tenant, run_at_low_priority, save, save_packed, unpack, utc,
+    Existing, Facts, FileError, LoadedShards, Saved, facts, flash_dir_for, load_first, load_shards_in, load_tenants,
+    load_tenants_in, no_such_tenant, run_at_low_priority, save, save_packed, unpack, utc,
 };
 #[cfg(not(madsim))]
 pub use list::{ListedBackup, ListedChanges, SurveyedBackup, list, survey};

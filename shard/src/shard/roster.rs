@@ -81,6 +81,9 @@ pub(crate) struct Announcement {
     /// Whether a search index of its replica is incomplete.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) indexing: bool,
+    /// Only in the meta group: its [`Settings::equal_on_voters`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) settings: BTreeMap<String, String>,
 }
 
 /// Whether clients should use a member.
@@ -158,6 +161,27 @@ impl Roster {
     /// The most data that other members can hold, as far as it is known. It may include members that were removed.
     pub(crate) fn capacities(&self) -> BTreeMap<MemberId, u64> {
         self.others.lock().iter().filter_map(|(id, (_, announced))| Some((*id, announced.capacity?))).collect()
+    }
+
+    /// The settings that this member announces in a group.
+    pub(crate) fn announced_settings(&self, group: &Group) -> BTreeMap<String, String> {
+        if group.is_dependent() { BTreeMap::new() } else { self.settings.equal_on_voters() }
+    }
+
+    /// A warning for each setting in which this member differs from another one, if both vote and have the data.
+    pub(crate) fn unequal_settings(&self, group: &Group) -> Vec<String> {
+        let voters = group.voters_with_data();
+        if !voters.contains(&group.member_id()) {
+            return Vec::new();
+        }
+
+        let others = self.others.lock();
+        let warning = |(name, own): (String, String)| {
+            let values = voters.iter().filter_map(|id| Some((id, others.get(id)?.1.settings.get(&name)?)));
+            let (id, other) = values.into_iter().find(|(_, other)| **other != own)?;
+            Some(format!("{name} is {own:?} on this member, but {other:?} on member {id}: give all voters one value"))
+        };
+        self.announced_settings(group).into_iter().filter_map(warning).collect()
     }
 
     /// Whether another member is known to have an incomplete search index, so that it could answer no query as the

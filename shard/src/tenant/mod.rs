@@ -16,6 +16,7 @@
 //! | `read_view`, `fences` | show all shards at one instant to listings and queries |
 //! | `large_slots` | remembers which slots have large values, to choose the coordinator of a transaction |
 //! | `sites`, `site_queries` | route the steps and the queries of a site |
+//! | `configuration` | applies the lines of the member's configuration that have changed |
 //! | `facts`, `warnings` | how the server identifies itself, and which settings have no effect |
 //! | `flash` | checks and changes `flash-ram` |
 //! | [`export`] | RDB files of the tenant's data |
@@ -23,6 +24,7 @@
 //! The *metadata* are the users, the settings, the pause, the link and the list of sites. Every shard with buckets has
 //! a copy. The *primary* shard has one even without buckets, and publishes it.
 
+mod configuration;
 pub(crate) mod cross_shard;
 mod event_streams;
 pub mod export;
@@ -61,6 +63,7 @@ use quorate_common::pauses::Pauses;
 use quorate_common::rates::RateCaps;
 use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, MemberId, Signal};
 
+pub use self::configuration::Configuration;
 pub use self::cross_shard::{
     Caller, CrossShardReply, CrossShardRequest, CrossSlotCall, LinkCommands, LinkOutcome, RuleChange,
 };
@@ -119,6 +122,8 @@ pub struct Tenant {
     pub span: tracing::Span,
     /// What higher crates keep for this tenant: its sessions and its admin service.
     pub attachments: Attachments,
+    /// Only `default` has it.
+    pub configuration: OnceLock<Configuration>,
     name: String,
     record: Mutex<TenantRecord>,
     controls_member: bool,
@@ -186,6 +191,7 @@ impl Tenant {
             clock: given.clock,
             span: given.span,
             attachments: Attachments::default(),
+            configuration: OnceLock::new(),
             name: record.name.clone(),
             record: Mutex::new(record),
             controls_member: given.controls_member,

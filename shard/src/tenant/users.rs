@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use quorate_common::acl::{DEFAULT, UserList};
-use quorate_keyspace::acl::{Definition, Digest, Passwords};
+use quorate_common::acl::{DEFAULT, UserList, digest};
+use quorate_keyspace::acl::{Definition, Passwords};
 use quorate_keyspace::entry::encode_users_unit;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{Admission, UserChange, level};
@@ -21,6 +21,8 @@ use crate::shard::executor::{ExecError, Executor, Refusal};
 const CONFIRMATIONS: u32 = 10;
 /// Maximum size of all definitions together.
 const ALL_BYTES: usize = 64 << 20;
+
+const LOADING: ExecError = ExecError::NotDone(Refusal::Loading);
 
 /// A change of the users: [`UserChange`] with definitions that are not encoded yet. `None` removes a user.
 pub struct NewUsers<'a> {
@@ -111,31 +113,75 @@ impl Router {
         Ok(())
     }
 
-    /// Lets `default` do everything again, with each member's `requirepass`.
+    /// Lets `default` do everything again, with only these passwords.
     ///
     /// # Errors
     /// If the change could not be written to the log.
-    pub async fn reset_default_user(&self) -> Result<(), ExecError> {
-        self.replace_default_user(Definition::of_default()).await
-    }
-
-    /// Lets `default` do everything again, with only this password.
-    ///
-    /// # Errors
-    /// If the change could not be written to the log.
-    pub async fn reset_default_user_to(&self, password: Digest) -> Result<(), ExecError> {
+    pub async fn reset_default_user(&self, passwords: Passwords) -> Result<(), ExecError> {
         let mut definition = Definition::of_default();
-        definition.passwords = Passwords::Listed(vec![password]);
-        self.replace_default_user(definition).await
+        definition.passwords = passwords;
+        self.replace_default_user(None, &definition).await
     }
 
-    async fn replace_default_user(&self, definition: Definition) -> Result<(), ExecError> {
-        let users = vec![(DEFAULT.as_bytes(), Some(&definition))];
-        self.change_users(&Admission::MEMBER, NewUsers { follows: None, replaces: false, users }).await
+    async fn replace_default_user(&self, follows: Option<u64>, definition: &Definition) -> Result<(), ExecError> {
+        let users = vec![(DEFAULT.as_bytes(), Some(definition))];
+        self.change_users(&Admission::MEMBER, NewUsers { follows, replaces: false, users }).await
     }
 }
 
 impl Tenant {
+    /// Replaces the passwords of `default` on all members, as `requirepass` does. An empty one removes them.
+    ///
+    /// # Errors
+    /// If the change could not be written to the log.
+    pub async fn set_requirepass(&self, password: &[u8]) -> Result<(), ExecError> {
+        let follows = Some(self.users.version());
+        let mut definition = self.users.default_user().stored().definition.clone();
+        let digest = (!password.is_empty()).then(|| digest(password));
+
+        if self.can_share_password() {
+            definition.passwords = Passwords::Shared(digest);
+        } else if definition.passwords == Passwords::Configured {
+            // Each member still has its own.
+            return Ok(());
+        } else {
+            definition.passwords = digest.map_or(Passwords::Any, |digest| Passwords::Listed(vec![digest]));
+        }
+        self.router().ok_or(LOADING)?.replace_default_user(follows, &definition).await
+    }
+
+    /// Lets `default` do everything again, with this password as the cluster's `requirepass`.
+    ///
+    /// # Errors
+    /// If the change could not be written to the log.
+    pub async fn reset_default_user(&self, password: &[u8]) -> Result<(), ExecError> {
+        let digest = digest(password);
+        let passwords =
+            if self.can_share_password() { Passwords::Shared(Some(digest)) } else { Passwords::Listed(vec![digest]) };
+        self.router().ok_or(LOADING)?.reset_default_user(passwords).await
+    }
+
+    /// Only the tenant `default` has a `requirepass`.
+    fn can_share_password(&self) -> bool {
+        self.controls_member && self.router().is_some_and(|router| router.level() >= level::SHARED_PASSWORD)
+    }
+
+    /// Completes the users of a configuration. If it has no password for `default`, that user gets the cluster's
+    /// `requirepass`, or else this member's.
+    pub fn with_requirepass(&self, mut users: UserList) -> UserList {
+        let default = users.get_mut(DEFAULT.as_bytes()).filter(|user| user.passwords == Passwords::Configured);
+        let own = self.settings.requirepass().map(|password| digest(password.as_bytes()));
+        let shared = match self.users.default_user().stored().definition.passwords {
+            Passwords::Shared(Some(digest)) => Some(digest),
+            _ => own.filter(|_| self.can_share_password()),
+        };
+
+        if let Some((default, digest)) = default.zip(shared) {
+            default.passwords = Passwords::Shared(Some(digest));
+        }
+        users
+    }
+
     /// Waits until this member has all changes of the users that were acknowledged before the call, and records
     /// that.
     ///
@@ -171,7 +217,7 @@ impl Tenant {
     }
 }
 
-/// Unless the users were never changed, confirms regularly that this member has the latest ones. That would keep a
+/// If the users have rules, confirms regularly that this member has the latest ones. That would keep a
 /// tenant awake that may sleep, so there each command asks when it needs to, and only listeners rely on this.
 pub(crate) async fn confirm_users(tenant: Arc<Tenant>, router: Router) {
     let limit = tenant.settings.staleness_limit();

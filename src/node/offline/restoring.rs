@@ -11,13 +11,15 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use quorate_common::env::{Env, SystemEnv};
-use quorate_keyspace::{Restore, View};
+use quorate_keyspace::View;
+use quorate_keyspace::acl::DEFAULT;
 use quorate_raft::{Catalog, CatalogChange, Identity, Member, MemberId, NewGroup, NewNode};
 use quorate_shard::backup::changes::without_link;
 use quorate_shard::backup::{self, Facts, LoadedShards};
 use quorate_shard::catalog::{DEFAULT_TENANT, RecordExtension};
 use quorate_shard::objects;
 use quorate_shard::shard::engine::state_of;
+use quorate_shard::tenant::Configuration;
 use quorate_storage::backup::Reader;
 use quorate_storage::disk::OsDisk;
 use quorate_storage::identity::DataDir;
@@ -44,6 +46,7 @@ pub(crate) fn restore(
 ) -> anyhow::Result<(CreatedGroup, Facts)> {
     let view = first_state(view)?;
     facts.keys = view.keys();
+    let stored_users = view.users().clone();
 
     let lock = DataDir::open(Arc::new(OsDisk), dir)?;
     check_is_empty(dir)?;
@@ -77,8 +80,11 @@ pub(crate) fn restore(
 
     let group = owner.cluster.to_string();
     let kept = install::commit(dir, &draft, owner)?;
-    if Restore::new(&head.state)?.has_users() {
+    if stored_users.version > 0 {
         users::mark(&lock)?;
+    }
+    if stored_users.definition(DEFAULT.as_bytes()).is_some_and(|default| default.passwords.follow_requirepass()) {
+        Configuration::note_restore(lock.disk().clone(), lock.path());
     }
 
     drop(lock);
@@ -115,7 +121,7 @@ fn add_tenants(
     let is_wanted = |name: Option<&str>| name != Some(DEFAULT_TENANT);
 
     backup::load_shards_in(backup::flash_dir_for(file, dir), None, file, input, is_wanted, |tenant, shards| {
-        let head = shards.head;
+        let head = &shards.head;
         let tenant = tenant.context("a tenant has no name")?;
         let (view, index) = choose(&tenant.name, &shards)?;
 

@@ -47,7 +47,7 @@ impl OpenTenant {
     ) -> anyhow::Result<()> {
         let member = self.sessions.member().clone();
         // A member that serves only TLS does so for its tenants too.
-        let uses_tls = record.tls || member.settings.port() == 0;
+        let uses_tls = record.tls || member.settings.serves_only_tls();
         let wanted =
             record.port_with(member.settings.tenant_port_offset()).map(|number| TenantPort { number, uses_tls });
         if self.port == wanted {

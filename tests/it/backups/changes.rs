@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use quorate_testkit::cli::{run, said};
+use quorate_testkit::cli::{run, said, try_run};
 use quorate_testkit::replies::{changes, fails, ok};
 use quorate_testkit::resp::encode;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
@@ -143,6 +143,84 @@ fn recovery_to_a_point_in_time_undoes_a_flushall() {
         ok(&mut cluster.members[0].conn(), "SET writable yes");
         cluster.members[0].kill();
     }
+}
+
+#[test]
+fn recovery_to_a_point_in_time_revives_no_revoked_user() {
+    let mut cluster = group(1, "--change-log yes");
+    let member = &cluster.members[0];
+    wait_until("it has two shards", || try_run(member, "tenant set default --shards 2").ok());
+    let mut conn = member.conn();
+    for name in ["kept", "deleted", "changed"] {
+        ok(&mut conn, &format!("ACL SETUSER {name} on >secret ~* +@all"));
+    }
+    let backup = cluster.root().join("backup").display().to_string();
+    run(member, &format!("backup {backup}"));
+
+    ok(&mut conn, "ACL SETUSER kept on");
+    ok(&mut conn, "ACL SETUSER changed resetpass >other");
+    assert_eq!(conn.cmd("ACL DELUSER deleted").unwrap(), Value::Int(1));
+    let id = conn.info("replication", "change_log_id");
+    let before = conn.info("replication", "change_log_index").parse().unwrap();
+    ok(&mut conn, "SET k v");
+    wait_until("the change log has the write", || {
+        changes(&mut conn, &id, before).0.iter().position(|line| line == "SET k v")
+    });
+
+    let has_only_kept = |member: &Member, prefix: &str| {
+        for name in ["deleted", "changed"] {
+            fails(&mut member.conn(), &format!("AUTH {prefix}{name} secret"), "WRONGPASS");
+        }
+        let mut conn = member.conn();
+        ok(&mut conn, &format!("AUTH {prefix}kept secret"));
+        assert_eq!(conn.cmd("GET k").unwrap(), Value::bulk("v"));
+    };
+    let changes = member.dir.join("changes").display().to_string();
+    cluster.members[0].stop();
+
+    let mut copy = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
+    let member = &mut copy.members[0];
+    let output = said(&quorate(&["restore", &backup, "--dir", member.dir.to_str().unwrap(), "--changes", &changes]));
+    assert!(output.contains("they are disabled: changed, deleted."), "{output}");
+    member.start();
+    member.wait_ready();
+    has_only_kept(member, "");
+
+    run(member, &format!("tenant restore shop {backup} --from default --changes {changes}"));
+    has_only_kept(member, "shop.");
+}
+
+#[test]
+fn a_promoted_copy_has_the_event_rules_and_the_bloom_settings_of_its_source() {
+    let (mut source, copy) = (group(1, "--change-log yes --bf-initial-size 777"), group(1, ""));
+    let member = &copy.members[0];
+    wait_until("it has two shards", || try_run(member, "tenant set default --shards 2").ok());
+    let (mut there, mut here) = (source.members[0].conn(), member.conn());
+    ok(&mut there, "EVENTSTREAM CREATE first PREFIX 1 cart: EVENTS 1 expired VALUES MAXLEN 99");
+    run(member, &format!("follow start {}", source.members[0].client));
+    wait_until("it follows", || run(member, "follow status").find("following"));
+
+    ok(&mut there, "SELECT 3");
+    ok(&mut there, "EVENTSTREAM CREATE later");
+    wait_until("the link has stored the rule", || {
+        (member.output().matches("follows its source").count() > 1).then_some(())
+    });
+    let rules = |conn: &mut Conn| {
+        ["SELECT 3", "EVENTSTREAM LIST", "SELECT 0", "EVENTSTREAM LIST"].map(|line| conn.cmd(line).unwrap())
+    };
+    let expected = rules(&mut there);
+
+    there.cmd("BF.ADD filter a").unwrap();
+    ok(&mut there, "SET cart:1 books PX 3000");
+    ok(&mut there, "SET last 1");
+    wait_until("the copy has it", || (here.cmd("GET last").unwrap() == Value::bulk("1")).then_some(()));
+    assert_eq!(here.cmd("BF.INFO filter").unwrap(), there.cmd("BF.INFO filter").unwrap());
+    source.members[0].kill();
+
+    wait_until("the key is due", || (here.cmd("GET cart:1").unwrap() == Value::Null).then_some(()));
+    run(member, "follow promote --force");
+    assert_eq!(rules(&mut here), expected);
+    wait_until("its expiry is an event", || (here.cmd("XLEN first").unwrap() == Value::Int(1)).then_some(()));
 }
 
 #[test]

@@ -36,8 +36,8 @@ fn row(spec: &Spec) -> String {
     let changes = match () {
         () if spec.has(FIXED | PINNED | PROTECTED | FACT) => "at start",
         () if spec.has(REPLICATED) => "tenant",
-        // CONFIG SET stores this setting for the tenant, although each member starts with its own value.
-        () if spec.name == "notify-keyspace-events" => "tenant",
+        // CONFIG SET stores these settings for the tenant, although each member starts with its own value.
+        () if ["notify-keyspace-events", "requirepass"].contains(&spec.name) => "tenant",
         () => "member",
     };
     let default = if spec.default.is_empty() { String::new() } else { format!("`{}`", spec.default) };
@@ -51,7 +51,7 @@ fn the_page_of_settings_is_current() {
         so can a time (`5s`; otherwise it is in milliseconds). The column *changes* says how to change a setting:\n\n\
         * **at start**: restart the member.\n\
         * **member**: `CONFIG SET` changes it on the member that gets the command.\n\
-        * **tenant**: `CONFIG SET` changes it for a whole tenant. File and flag count only when the cluster is created.\n"
+        * **tenant**: `CONFIG SET` changes it for a whole tenant. So does a changed line or flag at a restart.\n"
         .to_owned();
     let mut topic = "";
     for spec in specs().filter(|spec| !spec.has(INERT) && !spec.topic.is_empty()) {

@@ -4,6 +4,7 @@ mod binding;
 mod helpers;
 mod hostile;
 mod malformed;
+mod password;
 mod permissions;
 mod permits;
 mod system_users;

@@ -337,21 +337,3 @@ fn a_long_script_disconnects_no_subscriber() {
     fails(&mut conn, "EVAL \"redis.call('set', 'k', 'v') while true do end\" 0", "ERR");
     assert_eq!(conn.cmd("PUBLISH news v").unwrap(), Value::Int(1));
 }
-
-#[test]
-fn an_existing_group_warns_of_users_and_a_policy_in_its_configuration() {
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
-    let member = &mut cluster.members[0];
-    member.stop();
-    member.command_mut().extend(["--user", "ann on >secret", "--maxmemory-policy", "allkeys-lru"].map(str::to_owned));
-    member.start();
-    member.wait_ready();
-    let status = || said(&quorate(&["status", "--admin", &member.admin_url()]));
-    assert!(status().contains("ACL LOAD") && status().contains("CONFIG SET maxmemory-policy"), "{}", status());
-    let mut conn = member.conn();
-    assert_eq!(conn.info("memory", "maxmemory_policy"), "noeviction");
-    ok(&mut conn, "ACL LOAD");
-    ok(&mut conn, "CONFIG SET maxmemory-policy allkeys-lru");
-    assert!(!status().contains("WARNING"), "{}", status());
-    logged_in(member, "ann secret");
-}

@@ -7,11 +7,11 @@ use std::io::Read;
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_common::acl::{DEFAULT, UserList, apply_rules, digest, line_of, parse_users};
+use quorate_common::acl::{DEFAULT, UserList, apply_rules, line_of, parse_users};
 use quorate_common::config::{Id, Settings, write_whole};
-use quorate_keyspace::Admission;
 use quorate_keyspace::acl::{Definition, Passwords, Vocabulary, has_spaces};
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::reply::ReplyBuf;
 use quorate_shard::tenant::NewUsers;
 
 use super::names::lookup;
@@ -54,8 +54,7 @@ pub fn configured_users(settings: &Settings) -> Result<Option<UserList>, String>
     let mut users = parse_users(&origin, &text, vocabulary(settings))?;
 
     // A Redis without a password writes `nopass` into its files, so that rule is no choice against `requirepass`.
-    let default = users.get_mut(DEFAULT.as_bytes()).filter(|_| settings.requirepass().is_some());
-    if let Some(default) = default.filter(|default| default.passwords == Passwords::Any) {
+    if let Some(default) = users.get_mut(DEFAULT.as_bytes()).filter(|default| default.passwords == Passwords::Any) {
         default.passwords = Passwords::Configured;
     }
     Ok(Some(users))
@@ -109,7 +108,12 @@ pub(super) async fn delete_users(cx: &mut ClientCx<'_>, names: &[Bytes]) -> Resu
 pub(super) async fn load(cx: &mut ClientCx<'_>) -> Result<(), CmdError> {
     let failed = |error| CmdError::new(format!("ERR {error}. No user was changed"));
     let users = configured_users(&cx.shared.settings).map_err(failed)?.ok_or(NO_FILE)?;
-    change(cx, NewUsers::replacing(None, &users)).await?;
+    let completed = cx.shared.with_requirepass(users.clone());
+    change(cx, NewUsers::replacing(None, &completed)).await?;
+
+    if let Some(configuration) = cx.shared.configuration.get() {
+        configuration.note_users(&cx.shared.settings, users).await;
+    }
     cx.out.ok();
     Ok(())
 }
@@ -119,21 +123,15 @@ pub(super) fn lines(cx: &ServerCx<'_>) -> impl ExactSizeIterator<Item = Vec<u8>>
     cx.users.all().map(|user| line_of(user.raw_name(), &cx.users.effective(&user)))
 }
 
-pub(super) fn save(cx: &ServerCx<'_>) -> Result<(), CmdError> {
+pub(super) async fn save(cx: &ServerCx<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let path = cx.settings.aclfile().ok_or(NO_FILE)?;
     let text: Vec<u8> = lines(cx).flat_map(|line| line.into_iter().chain(*b"\n")).collect();
     write_whole(Path::new(&*path), &text)
-        .map_err(|error| CmdError::new(format!("ERR There was an error trying to save the ACLs to {path}: {error}")))
-}
+        .map_err(|error| CmdError::new(format!("ERR There was an error trying to save the ACLs to {path}: {error}")))?;
 
-/// CONFIG SET requirepass. As in Redis, it replaces the passwords of `default`, also once the group stores them.
-pub(in crate::server) async fn set_default_password(cx: &ServerCx<'_>, password: &[u8]) -> Result<(), CmdError> {
-    let follows = Some(cx.users.version());
-    let mut definition = cx.users.default_user().stored().definition.clone();
-    if definition.passwords == Passwords::Configured {
-        return Ok(());
+    if let (Some(configuration), Ok(Some(users))) = (cx.configuration.get(), configured_users(&cx.settings)) {
+        configuration.note_users(&cx.settings, users).await;
     }
-    definition.passwords = if password.is_empty() { Passwords::Any } else { Passwords::Listed(vec![digest(password)]) };
-    let users = vec![(DEFAULT.as_bytes(), Some(&definition))];
-    Ok(cx.loaded_router()?.change_users(&Admission::MEMBER, NewUsers { follows, replaces: false, users }).await?)
+    out.ok();
+    Ok(())
 }

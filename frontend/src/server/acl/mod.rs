@@ -13,7 +13,6 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 
 pub use self::changes::configured_users;
-pub(super) use self::changes::set_default_password;
 pub use self::names::check_disabled_commands;
 use super::catalog;
 use crate::dispatch::{NowFn, Place, ServerCx, ServerHandler, explain};
@@ -111,10 +110,6 @@ fn log(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
         }
     }
     Ok(())
-}
-
-fn save(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    changes::save(cx).map(|()| out.ok())
 }
 
 /// Runs the permission check, but not the command.
@@ -341,7 +336,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
         command(
             "save",
             2,
-            here(save),
+            ServerHandler::Later(Place::Here, |cx, _, out| Box::pin(changes::save(cx, out))),
             Meta { summary: "Writes the users to this member's ACL file.", complexity: ALL_USERS, ..FILE },
         ),
         command(

@@ -26,28 +26,18 @@ pub fn flash_dir_for<'a>(path: &'a Path, target: &'a Path) -> &'a Path {
     target.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."))
 }
 
-/// Verifies a backup, and loads its first tenant. With flash, its keys go to a nameless file beside the backup.
+/// Verifies a backup, and loads the shards of its first tenant. With flash, its keys go to a nameless file in
+/// `flash_dir`.
 ///
 /// # Errors
 /// If the file cannot be restored.
-pub fn load(path: &Path) -> Result<(View, Facts), FileError> {
-    load_first(scratch_dir(path), path, |view| view)
-}
-
-/// Like [`load`], with the nameless file in `flash_dir`. `prepare` can change the state of each shard before they are
-/// joined.
-///
-/// # Errors
-/// As [`load`].
-pub fn load_first(flash_dir: &Path, path: &Path, prepare: fn(View) -> View) -> Result<(View, Facts), FileError> {
+pub fn load_first<'a>(flash_dir: &Path, path: &'a Path) -> Result<(LoadedShards<'a>, Facts), FileError> {
     let mut first = None;
-    let facts = read_tenants(
-        path,
-        open(path)?,
-        |name| name.is_none_or(|name| name == DEFAULT_TENANT),
-        |reader| load_shard(flash_dir, None, path, reader).map(prepare),
-        |_, head, shards| join(path, &head, shards).map(|view| first = Some(view)),
-    )?;
+    let is_first = |name: Option<&str>| name.is_none_or(|name| name == DEFAULT_TENANT);
+    let facts = load_shards_in(flash_dir, None, path, open(path)?, is_first, |_, shards| {
+        first = Some(shards);
+        Ok::<(), FileError>(())
+    })?;
     Ok((first.expect("every backup has a first state"), facts))
 }
 
@@ -55,7 +45,7 @@ pub fn load_first(flash_dir: &Path, path: &Path, prepare: fn(View) -> View) -> R
 /// `is_wanted` gets the name of each tenant, or `None` if the backup has only one.
 ///
 /// # Errors
-/// As [`load`], and those of `take`.
+/// If the file cannot be restored, and those of `take`.
 pub fn load_tenants<E: From<FileError>>(
     path: &Path,
     input: impl Read,
@@ -79,7 +69,7 @@ pub fn load_tenants_in<E: From<FileError>>(
     mut take: impl FnMut(Option<&TenantRecord>, &Head, View) -> Result<(), E>,
 ) -> Result<Facts, E> {
     load_shards_in(flash_dir, ram, path, input, is_wanted, |tenant, shards| {
-        take(tenant, shards.head, shards.join(|view| view)?)
+        take(tenant, &shards.head, shards.join(|view| view)?)
     })
 }
 
@@ -87,7 +77,7 @@ pub fn load_tenants_in<E: From<FileError>>(
 pub struct LoadedShards<'a> {
     path: &'a Path,
     /// The head of the tenant's first shard.
-    pub head: &'a Head,
+    pub head: Head,
     views: Vec<View>,
 }
 
@@ -97,7 +87,7 @@ impl LoadedShards<'_> {
     /// # Errors
     /// If the shards do not fit together.
     pub fn join(&self, prepare: fn(View) -> View) -> Result<View, FileError> {
-        join(self.path, self.head, self.views.iter().cloned().map(prepare).collect())
+        join(self.path, &self.head, self.views.iter().cloned().map(prepare).collect())
     }
 }
 
@@ -105,20 +95,20 @@ impl LoadedShards<'_> {
 ///
 /// # Errors
 /// As [`load_tenants`].
-pub fn load_shards_in<E: From<FileError>>(
+pub fn load_shards_in<'a, E: From<FileError>>(
     flash_dir: &Path,
     ram: Option<u64>,
-    path: &Path,
+    path: &'a Path,
     input: impl Read,
     is_wanted: impl FnMut(Option<&str>) -> bool,
-    mut take: impl FnMut(Option<&TenantRecord>, LoadedShards<'_>) -> Result<(), E>,
+    mut take: impl FnMut(Option<&TenantRecord>, LoadedShards<'a>) -> Result<(), E>,
 ) -> Result<Facts, E> {
     read_tenants(
         path,
         input,
         is_wanted,
         |reader| Ok(load_shard(flash_dir, ram, path, reader)?),
-        |tenant, head, views| take(tenant.as_ref(), LoadedShards { path, head: &head, views }),
+        |tenant, head, views| take(tenant.as_ref(), LoadedShards { path, head, views }),
     )
 }
 

@@ -22,7 +22,7 @@ pub(super) use self::error::WRONG_KEYS;
 pub use self::error::{FileError, no_such_tenant};
 pub use self::loader::run_at_low_priority;
 pub(super) use self::loading::join_shards;
-pub use self::loading::{LoadedShards, flash_dir_for, load, load_first, load_shards_in, load_tenants, load_tenants_in};
+pub use self::loading::{LoadedShards, flash_dir_for, load_first, load_shards_in, load_tenants, load_tenants_in};
 pub use self::reading::{Facts, facts, unpack};
 pub(super) use self::reading::{Start, open, read_tenants};
 pub use self::saving::{Existing, Saved, save, save_packed};

@@ -35,10 +35,10 @@ impl Engine {
     /// The leader decides, because another member may not know the tenant's latest setting yet.
     fn sync_mark(&self, units: &[Bytes]) -> SyncMark {
         match self.own_appendfsync() {
-            None => SyncMark::Members,
             Some(Appendfsync::Always) => SyncMark::Always,
             // A cache may lose keys, but no power failure may bring an old password back.
-            Some(_) if units.iter().any(|unit| is_configuration(unit)) => SyncMark::Always,
+            _ if units.iter().any(|unit| is_configuration(unit)) => SyncMark::Always,
+            None => SyncMark::Members,
             Some(_) => SyncMark::Everysec,
         }
     }

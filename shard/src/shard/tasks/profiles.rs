@@ -59,7 +59,8 @@ pub(super) async fn exchange(roster: Arc<Roster>, executor: Arc<Executor>) {
         let status = group.status().await;
         let capacity = executor.engine().memory().local.headroom().capacity().filter(|_| !group.is_dependent());
         let indexing = executor.indexer().is_rescanning();
-        let own = Announcement { profile: roster.own(group, &status), capacity, indexing };
+        let settings = roster.announced_settings(group);
+        let own = Announcement { profile: roster.own(group, &status), capacity, indexing, settings };
         let runs = group.members().into_iter().filter_map(|(id, ..)| Some((id, group.connected_run(id)?)));
         let runs: Vec<(MemberId, u128)> = runs.filter(|(id, _)| *id != status.id).collect();
         confirmed.retain(|run, profile| runs.contains(run) && *profile == own);
