@@ -26,6 +26,9 @@ pub const COMPLETENESS: &str = "leader completeness";
 pub struct Logs {
     /// Digest and leader of every committed entry seen, by index.
     committed: BTreeMap<u64, (u128, LeaderId)>,
+    /// The latest leader at the moment when each of these was first seen. It may have committed the entry of an earlier
+    /// one, which a leader in between need not have.
+    committed_under: BTreeMap<u64, LeaderId>,
     /// Digest of every entry seen, committed or not.
     seen: BTreeMap<(u64, LeaderId), u128>,
     /// The first index of a member's log that was not compared yet, by machine, process and replica.
@@ -96,7 +99,9 @@ impl Logs {
                 elections.follows(index, *before, leader_id, trace);
             }
             members.committed(index, leader_id, &bytes);
-            members.committed_under(index, || elections.leader_ids().pop_last());
+            let latest_leader = || elections.leader_ids().pop_last();
+            members.committed_under(index, latest_leader);
+            self.committed_under.entry(index).or_insert_with(|| latest_leader().unwrap_or(leader_id).max(leader_id));
             let (known, _) = *self.committed.entry(index).or_insert((digest, leader_id));
             if known != digest {
                 trace.violation(NAME, format!("machine {machine} has another entry at committed index {index}"));
@@ -109,7 +114,7 @@ impl Logs {
     pub fn leads(&self, member: &MemberLog, leader_id: LeaderId, trace: &Trace) {
         let MemberLog { machine, log, .. } = member;
         let first = log.first_index().unwrap_or(u64::MAX).max(1);
-        let newest = self.committed.iter().rfind(|(_, (_, at))| *at < leader_id);
+        let newest = self.committed_under.iter().rfind(|(_, under)| **under < leader_id);
         let Some((newest, _)) = newest else { return };
         let last = log.last_index().or(log.purged().map(|(upto, _)| upto)).unwrap_or(0);
         if last < *newest {
