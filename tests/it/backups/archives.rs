@@ -137,9 +137,13 @@ fn the_restore_of_a_cluster_applies_the_archives_of_all_tenants() {
     create(member, "cache");
     let mut conns = [member.conn(), log_in(member, "shop")];
     conns.iter_mut().for_each(|conn| ok(conn, "CONFIG SET change-log yes"));
-    conns.iter_mut().for_each(|conn| ok(conn, "SET early 1"));
-    wait_archived(member, "-changes", "early");
-    wait_archived(member, "-changes-shop", "early");
+    for (conn, suffix) in conns.iter_mut().zip(["-changes", "-changes-shop"]) {
+        // An archive does not get the writes that the first backup has.
+        wait_until(suffix, || {
+            ok(conn, "SET early 1");
+            files(member, suffix).pop()
+        });
+    }
 
     let backup = back_up_now(member);
     conns.iter_mut().for_each(|conn| ok(conn, "MSET a later b later"));
