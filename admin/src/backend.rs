@@ -71,6 +71,10 @@ pub trait Local: Send + Sync + 'static {
     fn main(&self) -> Option<&Executor> {
         None
     }
+    /// Whether clients wait until the cluster has the changed lines of this member's configuration.
+    fn applies_configuration(&self) -> bool {
+        false
+    }
     /// The router of the tenant; `None` while it loads.
     ///
     /// # Errors
@@ -157,7 +161,7 @@ impl Backend for LiveBackend {
         // A witness is always fed.
         let serves =
             |main: &Executor| !main.engine().is_fed() || main.group().is_witness() && main.engine().is_informed();
-        !self.local.main().is_some_and(serves)
+        !self.local.main().is_some_and(serves) || self.local.applies_configuration()
     }
     fn skips(&self) -> Option<(&SkipService, Option<&Group>)> {
         Some((self.skips.as_ref()?, self.group().ok().filter(|group| group.replica_number().is_some())))

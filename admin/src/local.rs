@@ -57,6 +57,9 @@ impl Local for Tenant {
     fn process(&self) -> Option<&Tenant> {
         Some(self)
     }
+    fn applies_configuration(&self) -> bool {
+        self.configuration.get().is_some_and(|configuration| configuration.has_changes()) && self.ready().is_none()
+    }
     fn main(&self) -> Option<&Executor> {
         // Every member has a replica of the meta group.
         let is_open =

@@ -215,6 +215,8 @@ fn put_transaction(parts: &[Record<'_>], out: &mut Vec<u8>) -> Option<usize> {
                 match args[..] {
                     [b"SELECT", number] => *db = parse_int(number)?,
                     [b"MULTI" | b"EXEC" | b"PING"] => {}
+                    // Only the primary shard notes a changed user.
+                    [b"PING", _] => joined.push((*db, command)),
                     _ if has_no_keys() && !mutant!(KeylessCommandRepeated) => {
                         stops.push((*db, command));
                         break;

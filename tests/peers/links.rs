@@ -292,8 +292,8 @@ fn the_viewer_token_does_not_see_the_key_at_which_a_link_has_stopped() {
     let group = Cluster::start(options.args("--viewer-token look"));
     let member = &group.members[0];
     let redis = RedisServer::start(&mut PortBlock::take(), &SOURCE);
-    cli::run(member, &format!("follow start redis://{}", redis.addr));
-    wait_until("it follows", || cli::run(member, "follow status").find("following"));
+    cli::run(member, &format!("follow start redis://{} --token admin", redis.addr));
+    wait_until("it follows", || cli::run(member, "follow status --token admin").find("following"));
 
     run(&mut member.conn(), &["CONFIG SET proto-max-bulk-len 4mb"]);
     run(&mut redis.conn(), &["SETRANGE private 5000000 x"]);

@@ -30,6 +30,7 @@ pub struct Configuration {
     state: Mutex<State>,
     /// Held while the file is written, so that an older record cannot replace a newer one.
     writing: tokio::sync::Mutex<()>,
+    has_changes: bool,
     is_applied: AtomicBool,
     became_applied: Signal,
 }
@@ -73,6 +74,7 @@ impl Configuration {
             file,
             state: Mutex::new(state),
             writing: tokio::sync::Mutex::default(),
+            has_changes: !changed.is_empty(),
             is_applied: AtomicBool::new(false),
             became_applied: Signal::default(),
         }
@@ -90,9 +92,9 @@ impl Configuration {
         self.state.lock().record.lines.keys().any(|name| name.starts_with(USER))
     }
 
-    /// Whether some line has changed, and the cluster does not have it yet.
+    /// Whether this start has found changed lines.
     pub fn has_changes(&self) -> bool {
-        !self.changed_lines().is_empty()
+        self.has_changes
     }
 
     /// Whether `requirepass` has changed, and the cluster does not have it yet.
