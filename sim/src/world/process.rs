@@ -71,7 +71,9 @@ async fn process(machine: Arc<Machine>) {
         Err(error) => {
             let words = format!("{error:#}");
             machine.note_failure(&words);
-            if words.contains(NO_INTACT_REPLICA) && machine.damage.has_happened() {
+            // A member with silent damage can lose its last source to the flipped bits of other machines.
+            let has_both_faults = plan.has_damage() && machine.context.oracles.copies.lock().is_corrupted;
+            if words.contains(NO_INTACT_REPLICA) && (machine.damage.has_happened() || has_both_faults) {
                 damage::gave_up(&machine, &words);
             } else if !machine.ruined.load(Relaxed) && !machine.faulty_disk.load(Relaxed) {
                 survival::ended(machine.number, &words, &machine.context.trace);
