@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use super::connection::Connection;
 use super::driver::NewConnection;
+use super::frame::{Kind, encode_failure};
 use super::handshake::{self, Credentials, HandshakeError, Hello, Refusal, Remote};
 use super::peer::{FIRST_PAUSE, Peer};
 use super::runs::WENT_BACK;
@@ -98,9 +100,14 @@ async fn dial(peer: &Peer, shared: &Shared, address: &str) -> Result<(Stream, Re
         peer.dials_plain.store(true, SeqCst);
     }
 
-    // The peer learns the reason when it dials.
     let remote = remote?;
     if !shared.runs.admits(&remote, began) {
+        // The peer takes the connection for good, so it might never dial and learn the reason.
+        let reason = format!("member {} {WENT_BACK}: replace it", peer.id);
+        stream.write_all(&encode_failure(Kind::Goodbye, 0, 0, Refusal::WentBack as u8, &reason)).await?;
+        stream.flush().await?;
+        // Closing with unread bytes would reset the connection, and could discard the goodbye.
+        let _ = tokio::time::timeout(REFUSED_PAUSE, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
         return Err(HandshakeError::Protocol(format!("it {WENT_BACK}")));
     }
     Ok((stream, remote))

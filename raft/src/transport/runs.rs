@@ -7,6 +7,9 @@
 //! Peers refuse that run, but still accept the member's real directory. The member stops at the first refusal, and
 //! marks the copy, whose next starts would catch up with the count. A copy that is younger than the member's last start
 //! has the right count, and is not found here.
+//!
+//! Only a directory without a log starts with the count 1, which peers always accept. A learner that has lost its disk
+//! can join again under its old incarnation, if the leader has never heard from it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,6 +27,8 @@ use crate::signal::Signal;
 
 const FILE_NAME: &str = "runs";
 const FORMAT: u8 = 1;
+/// The count of the first start in a directory without a log.
+const FIRST_COUNT: u32 = 1;
 const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// Says what is wrong with such a member, after its name.
@@ -63,11 +68,18 @@ fn write(disk: &dyn Disk, path: &Path, stored: &Stored) -> io::Result<()> {
     write_file_atomically(disk, path, &codec::encode(FORMAT, stored).map_err(io::Error::other)?)
 }
 
+/// Whether the files of a directory show that a group has had a log there.
+fn has_begun(names: &[String]) -> bool {
+    names.iter().any(|name| name.ends_with(".begun"))
+}
+
 /// Counts this start in the file. Returns its content, with the new run.
 fn count_start(disk: &dyn Disk, path: &Path, own: Uuid, new_id: impl FnOnce(u32) -> u128) -> io::Result<Stored> {
     let mut stored = read(disk, path)?;
     let (id, _went_back) = stored.entry(own.as_u128()).or_default();
-    *id = new_id(start_count(*id).unwrap_or(0).saturating_add(1));
+    let has_log = || path.parent().is_some_and(|dir| disk.list(dir).is_ok_and(|names| has_begun(&names)));
+    let last_count = start_count(*id).or_else(|| has_log().then_some(FIRST_COUNT));
+    *id = new_id(last_count.map_or(FIRST_COUNT, |count| count.saturating_add(1)));
     write(disk, path, &stored)?;
     Ok(stored)
 }
@@ -128,7 +140,7 @@ impl Runs {
             _ if count.is_none() => (true, false),
             Some(known) if known.id == remote.run_id => (true, false),
             // The last message of an ended run may arrive after the handshake of the next one.
-            Some(known) if count <= start_count(known.id) => {
+            Some(known) if count != Some(FIRST_COUNT) && count <= start_count(known.id) => {
                 (known.met_at.is_some_and(|met_at| met_at >= began), false)
             }
             _ => {
@@ -201,13 +213,14 @@ mod tests {
         assert!(!admits(&runs, with_count(new_run_id(), 2), later));
         assert!(admits(&runs, second, later));
         assert!(admits(&runs, with_count(new_run_id(), 3), later));
+        assert!(admits(&runs, with_count(new_run_id(), FIRST_COUNT), later));
     }
 
     #[tokio::test]
     async fn a_late_handshake_of_an_ended_run_proves_nothing() {
         let runs = Runs::uncounted(Uuid::nil());
         let began = Instant::now();
-        let [first, second] = [1, 2].map(|count| with_count(new_run_id(), count));
+        let [first, second] = [2, 3].map(|count| with_count(new_run_id(), count));
         assert!([second, first, second].iter().all(|id| admits(&runs, *id, began)));
     }
 

@@ -215,7 +215,7 @@ fn an_invalid_page_is_rejected_and_changes_nothing() {
         (flipped, "ERR the page is damaged"),
         (sealed(&body[..body.len() - 3]), "ERR the page is damaged"),
         (sealed(&[body, &b"\0\x01k\0".repeat(PAGE_BYTES / 4)].concat()), "ERR the page exceeds 4 MB"),
-        (sealed(&[&[5], &body[1..]].concat()), "SITEVERSION"),
+        (sealed(&[&[6], &body[1..]].concat()), "SITEVERSION"),
         (foreign.to_vec(), "ERR the page is meant for another site"),
     ];
     let with_token = cases.iter().map(|(page, why)| (&token[..], &page[..], *why));
