@@ -324,9 +324,9 @@ class Damage(Scenario):
         copy = shutil.copytree(directory, self.dir / "copy")
         self.start_member(1)
         self.wait("a write succeeds", lambda: self.redis.set("key", "acknowledged"))
+        self.kill(self.hosts[1])
         self.processes[self.hosts[0]].terminate()
         self.processes[self.hosts[0]].wait()
-        self.kill(self.hosts[1])
 
         shutil.rmtree(directory)
         copy.rename(directory)

@@ -26,8 +26,9 @@ fn write_and_go_back(cluster: &mut Cluster, copy: PathBuf) {
     let mut conn = cluster.members[0].conn();
     wait_until("the write succeeds", || (conn.cmd("SET k acknowledged").unwrap() == Value::ok()).then_some(()));
     assert_eq!(conn.cmd("GET k").unwrap(), Value::bulk("acknowledged"));
-    cluster.members[0].stop();
+    // In this order, the second member never leads. If it led one term twice, only a comparison would notice.
     cluster.members[1].kill();
+    cluster.members[0].stop();
 
     fs::remove_dir_all(&cluster.members[1].dir).unwrap();
     fs::rename(copy, &cluster.members[1].dir).unwrap();
