@@ -317,12 +317,13 @@ class Damage(Scenario):
         self.trouble("replica_damaged", words="member 1")
 
     def test_a_disk_goes_back(self):
-        self.start(3)
+        synced = "--appendfsync=always"
+        self.start(3, synced)
         self.kill(self.hosts[2])
         self.kill(self.hosts[1])
         directory = self.dir / self.hosts[1]
         copy = shutil.copytree(directory, self.dir / "copy")
-        self.start_member(1)
+        self.start_member(1, synced)
         self.wait("a write succeeds", lambda: self.redis.set("key", "acknowledged"))
         self.kill(self.hosts[1])
         self.processes[self.hosts[0]].terminate()
@@ -330,12 +331,12 @@ class Damage(Scenario):
 
         shutil.rmtree(directory)
         copy.rename(directory)
-        self.start_member(1)
-        self.start_member(2)
+        self.start_member(1, synced)
+        self.start_member(2, synced)
         self.wait("the two have a leader", lambda: self.try_quorate("tenant", "set", "default", "--ram", "0", at=2))
         for _ in range(10):
             self.client(self.hosts[2]).incr("other")
-        self.start_member(0)
+        self.start_member(0, synced)
         self.alert("QuorateWritesLost")
         self.trouble("writes_lost", words="member 1")
 
