@@ -231,7 +231,7 @@ impl Executor {
             Some(done) => done,
             None => match Box::pin(self.read_view_long(view.clone(), now.ms, may_need_memory, unit)).await {
                 Ok(done) => done,
-                Err(error) => return Attempt::Done(Err(error)),
+                Err(error) => return self.if_intact(kept.trust, Attempt::Done(Err(error))),
             },
         };
 
