@@ -176,7 +176,7 @@ fn what_is_too_deep_or_explodes_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn at_sites_the_later_document_wins_and_filters_are_refused() {
+fn at_sites_documents_merge_by_path_and_filters_are_refused() {
     let mut all = sites::sites();
     sites::run_all(&mut all[0], &format!(r#"JSON.SET d $ {{"a":0,"b":0,"text":"{}"}}"#, "x".repeat(50_000)));
     sites::settle(&mut all);
@@ -184,7 +184,7 @@ fn at_sites_the_later_document_wins_and_filters_are_refused() {
     all[1].now_ms += 10;
     all[1].run("JSON.NUMINCRBY d b 1");
     sites::settle(&mut all);
-    all[0].restored().expect("JSON.GET d $['a','b']", "$5\r\n[0,1]\r\n");
+    all[0].restored().expect("JSON.GET d $['a','b']", "$5\r\n[1,1]\r\n");
 
     let mut plain = Member::newest();
     plain.run("BF.ADD f item");

@@ -575,7 +575,7 @@ fn invalid_pages_are_rejected_and_change_nothing() {
     let cases = [
         (changed(page.len() - 12, 0xee), "wrong checksum"),
         (sealed(page[..page.len() - 3].to_vec()), "damaged"),
-        (sealed(changed(0, 5)), "SITEVERSION"),
+        (sealed(changed(0, 6)), "SITEVERSION"),
         (sealed(changed(key + 4, 99)), "SITEVERSION"),
         (sealed(changed(1, !page[1])), "another site"),
         (sealed(changed(9, !page[9])), "colocation rules"),
