@@ -15,7 +15,7 @@ use crate::base::wire::{self, Reader};
 use crate::state::sites::held::PartId;
 use crate::state::sites::peers::{BUCKETS, Sites, indexes, put_runs, read_runs};
 use crate::state::view::View;
-use crate::types::cells::{Content, Kind, document, position, read_shares};
+use crate::types::cells::{Content, Kind, document, is_valid_cell, position, read_shares};
 
 /// The format of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -332,7 +332,7 @@ impl View {
                     Kind::Json => document::is_whole_document(name, &shares),
                     _ => true,
                 };
-                if shares.is_empty() || !is_possible || !can_merge || !kind.allows(name, &shares) {
+                if shares.is_empty() || !is_possible || !can_merge || !is_valid_cell(*kind, name, &shares) {
                     return Err(damaged(reader.corrupt("an invalid cell")));
                 }
                 let own = shares.iter().find(|share| share.site == sites.own());

@@ -4,7 +4,6 @@
 
 use std::cmp::{Ordering, Reverse};
 
-use super::document;
 use super::position::{self, Author};
 use crate::base::level::{Level, SITES_V2};
 use crate::base::longdouble::LongDouble;
@@ -57,8 +56,8 @@ impl Kind {
         matches!(self, Self::Json | Self::Stream | Self::List | Self::ZSet | Self::Hash | Self::String)
     }
 
-    /// Whether a cell of this kind can have this name and these shares.
-    pub(crate) fn allows(self, name: &[u8], shares: &[Share]) -> bool {
+    /// Whether a cell of this kind can have this name and these shares. A document has further rules.
+    pub(super) fn allows(self, name: &[u8], shares: &[Share]) -> bool {
         let allows_share = |share: &Share| {
             let has_sums = matches!(self, Self::Json | Self::ZSet | Self::Hash | Self::String | Self::Expiry);
             let has_times = matches!(self, Self::Hash | Self::Expiry);
@@ -75,7 +74,6 @@ impl Kind {
         let allows_name = match self {
             Self::Stream => Part::of(name).is_some(),
             Self::List => position::is_valid(name),
-            Self::Json => document::allows(name, shares),
             Self::String | Self::Expiry => name.is_empty(),
             _ => true,
         };

@@ -19,6 +19,6 @@ pub use self::cell::Kind;
 pub(crate) use self::cell::{Cell, Content, Share, expiry_bytes, join_at, number_of, score_bytes, score_of};
 pub(crate) use self::page::CellPage;
 pub(crate) use self::position::Author;
-pub(crate) use self::record::{Encoding, Record};
+pub(crate) use self::record::{Encoding, Record, is_valid_cell};
 pub(crate) use self::shares::{put_shares, read_shares};
 pub(crate) use self::value::{Cells, Deletion};

@@ -6,7 +6,8 @@
 use std::cmp::Reverse;
 use std::ops::Deref;
 
-use super::cell::{Cell, Kind};
+use super::cell::{Cell, Kind, Share};
+use super::document::is_valid_node;
 use super::shares::Stamp;
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
@@ -192,7 +193,7 @@ impl<'a> Record<'a> {
         let Ok(cell) = self.decode() else { return false };
         let kind = Kind::of_code(self.tag & !DEAD);
         let is_deletion = self.tag == DELETION && self.generation > 0 && self.name.is_empty();
-        (is_deletion || kind.is_some_and(|kind| kind.allows(&self.name, &cell.shares)))
+        (is_deletion || kind.is_some_and(|kind| is_valid_cell(kind, &self.name, &cell.shares)))
             && cell.is_live() == self.is_live()
     }
 
@@ -353,4 +354,9 @@ fn put_signed(out: &mut Vec<u8>, difference: u64) {
 #[inline]
 fn read_signed(reader: &mut Reader<'_>) -> Result<u64, Corrupt> {
     reader.u64().map(|zigzag| zigzag >> 1 ^ (zigzag & 1).wrapping_neg())
+}
+
+/// Whether a cell of this kind can have this name and these shares.
+pub(crate) fn is_valid_cell(kind: Kind, name: &[u8], shares: &[Share]) -> bool {
+    kind.allows(name, shares) && (kind != Kind::Json || is_valid_node(name, shares))
 }

@@ -17,7 +17,7 @@ mod text;
 use std::collections::BTreeMap;
 
 pub(crate) use self::merging::{prefer_expanded, resolve};
-pub(crate) use self::node::{Node, Value, allows, children_of, is_whole_document};
+pub(crate) use self::node::{Node, Value, children_of, is_valid_node, is_whole_document};
 pub(crate) use self::text::render;
 use super::{Cell, Cells, Kind};
 

@@ -87,7 +87,7 @@ impl<'a> Node<'a> {
 }
 
 /// Whether a cell of a document can have this name and these shares.
-pub(crate) fn allows(name: &[u8], shares: &[Share]) -> bool {
+pub(crate) fn is_valid_node(name: &[u8], shares: &[Share]) -> bool {
     let fits = |node: Node<'_>| {
         let levels = match node.value {
             Value::Whole(text) => parse(text, None).ok().filter(|json| json.text == text).map(|json| json.depth()),
